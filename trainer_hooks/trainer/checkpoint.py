@@ -92,6 +92,7 @@ class Checkpoints:
         self._failures = 0
         self._abandoned = False
         self._last_end: _RolloutEnd | None = None
+        self._published: _RolloutEnd | None = None
         #: The optimizer's options and the run's length, where the command differs from the loaded checkpoint.
         self.changed_options: list[str] = []
         #: The first checkpoint that was loaded, and its state, which has the digests of its files.
@@ -175,7 +176,7 @@ class Checkpoints:
         return end if self._saves and end is not None and end.steps == self._steps() else None
 
     def _is_saved(self, end: _RolloutEnd) -> bool:
-        return self._saves and (self.directory / f"rollout-{end.rollout_id:07d}").exists()
+        return self._published is end  # A folder of that name may be a damaged one that a resume has skipped.
 
     def _save_last_rollout(self) -> str:
         """Complete a save in progress, and save the last trained rollout. Return why it has no checkpoint, or ""."""
@@ -341,6 +342,7 @@ class Checkpoints:
             target = partial.with_suffix("")
             shutil.rmtree(target, ignore_errors=True)
             os.replace(partial, target)
+            self._published = end
         except Exception as error:  # The cells still hold the state, so the save can be retried.
             shutil.rmtree(partial, ignore_errors=True)
             if not self._abandoned:

@@ -1,6 +1,7 @@
 """A recovery save that fills the disk is removed, and never costs a checkpoint of the script."""
 
 import errno
+from types import SimpleNamespace
 
 import pytest
 from saving_runs import Killed, Script, rollouts_in, weights_in
@@ -81,3 +82,13 @@ def test_another_failure_of_a_recovery_save_is_not_ignored(tmp_path, monkeypatch
     script.before_write, script.writing = fail, None
     with pytest.raises(OSError, match="Input/output error"):
         script.run_in_cells(1)
+
+
+def test_a_recovery_save_that_cannot_fit_is_not_begun(tmp_path, monkeypatch):
+    """In the background, it would keep the disk full while the next rollout saves its dataset position."""
+    script = Script(tmp_path, recovery_save_interval=1, save_interval=100, async_save=True)
+    script.run_in_cells(2)
+    monkeypatch.setattr(directories.shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 30, free=10))
+    script.before_write = lambda *_: pytest.fail("it has begun to write")
+    script.run_in_cells(3)
+    assert tracked(tmp_path / "save") == 0 and rollouts_in(tmp_path / "save") == [0]

@@ -1,26 +1,28 @@
 """What --run-dir makes of a script's command line, which features it turns on, and what the plan says."""
 
 import sys
+import time
 from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import yaml
-from saving_runs import Script
+from saving_runs import Script, rollouts_in
 from test_lean_steps import options
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.heartbeat import HEARTBEAT_FILE
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
 from trainer_hooks.frameworks.launcher import defaults
 from trainer_hooks.frameworks.launcher.plan import Plan
-from trainer_hooks.frameworks.launcher.run_dir import check_save, expand_command_line
+from trainer_hooks.frameworks.launcher.run_dir import check_save, expand_command_line, refuse_preview_of_live_run
 from trainer_hooks.frameworks.launcher.step_gate import UnreadCode
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.settings import Settings, describe_optimizer
+from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
 
 
 @pytest.fixture
@@ -197,3 +199,36 @@ def test_values_that_the_ranks_derive_are_no_changes():
     described = [describe_optimizer(SimpleNamespace(**given, lr_decay_iters=steps)) for steps in (None, 20, 30)]
     assert described[0] == described[1] != described[2]
     assert described[0].keys() == {"--lr", "--num-rollout", "--lr-decay-iters", "--weight-decay-incr-style"}
+
+
+def test_a_launch_script_is_not_previewed_beside_its_live_run(tmp_path):
+    options = ["--run-dir", str(tmp_path), "--dry-run"]
+    refuse_preview_of_live_run(options)
+    (tmp_path / HEARTBEAT_FILE).write_text(str(time.time()))
+    refuse_preview_of_live_run(options[:2])
+    with pytest.raises(ConfigError, match="--dry-run would end the active run"):
+        refuse_preview_of_live_run(options)
+
+
+def measured_run(tmp_path, **options):
+    script = Script(tmp_path, save_interval=6, **options)
+    script.options[SETTINGS] = {"measures_recovery_interval": True}
+    return script
+
+
+@pytest.mark.parametrize("use_critic", [False, True])
+def test_a_user_can_return_to_the_point_of_a_resume_until_the_script_saves(tmp_path, use_critic):
+    script = measured_run(tmp_path, use_critic=use_critic)
+    script.run_in_cells(1)
+    script.run_in_cells(1)
+    assert rollouts_in(tmp_path / "save") == [0, 1]
+    script.run_in_cells(5, "--ckpt-step 0")
+    assert rollouts_in(tmp_path / "save") == [5] and script.trainers["actor"].loaded == 0
+
+
+def test_weights_that_are_not_finite_replace_no_checkpoint(tmp_path, monkeypatch):
+    script = measured_run(tmp_path)
+    script.run_in_cells(1)
+    monkeypatch.setattr("saving_runs._Cells.has_finite_weights", lambda _: False)
+    script.run_in_cells(2)
+    assert rollouts_in(tmp_path / "save") == [0]

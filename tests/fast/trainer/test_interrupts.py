@@ -117,6 +117,8 @@ def test_an_error_saves_the_last_trained_rollout_or_says_why_not(tmp_path, monke
     run = Run(tmp_path, **{"save_interval": 20} | options)
 
     def fail():
+        if not fault and not options:  # A resume has skipped this damaged checkpoint.
+            (tmp_path / "rollout-0000001").mkdir()
         if fault == "step":
             run.group.arbiter.committed["actor"] = (2, 0)
         elif fault == "cells":
@@ -126,6 +128,7 @@ def test_an_error_saves_the_last_trained_rollout_or_says_why_not(tmp_path, monke
     ending = train(run, monkeypatch, print, fail, has_broken_weights=fault == "weights")
     assert ending == Ending("failed", "KeyError: 'label'", None if reason else 1, reason)
     assert [path.name for path in tmp_path.glob("rollout-*[0-9]")] == ["rollout-0000001"] * (not reason)
+    assert len(checkpoint.complete(tmp_path)) == (not reason)
 
 
 def no_cell(_):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
@@ -78,6 +79,16 @@ def is_full(directory: str) -> bool:
     written = in_daemon_thread(write)
     error = written.exception() if wait_until(written.done, _PROBE_S, 0.001) else None
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def lacks_room(directory: str) -> bool:
+    """Return whether the disk has less free space than the tracked checkpoint takes. A quota does not show here."""
+    if (latest := tracked(directory)) is not None:
+        with contextlib.suppress(OSError):
+            size = sum(file.stat().st_size for file in path_of(directory, latest).rglob("*"))
+            disk = shutil.disk_usage(directory)
+            return disk.total > 0 and disk.free < size  # Some network mounts report no sizes.
+    return False
 
 
 def is_same_directory(first: str | None, second: str | None) -> bool:

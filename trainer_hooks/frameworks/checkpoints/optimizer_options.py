@@ -42,18 +42,20 @@ def keeping_options(optimizer: Any, scheduler: Any) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _matching_groups_without_settings(optimizer: Any) -> Iterator[None]:
-    """Keep newer releases of megatron-core from looking for a saved parameter group by its learning rate."""
+    """Keep newer releases of megatron-core from finding a saved parameter group by its learning rate."""
     sharded, plain = (
         importlib.import_module(f"megatron.core.optimizer.{n}") for n in ("distrib_optimizer", "optimizer")
     )
-    keys = tuple(key for key in getattr(plain, "param_group_identifier_keys", ()) if key not in _SETTINGS)
+    # A key that no group has takes the place of a setting, because 0.21 reads other keys by their position.
+    keys = tuple(key + "_ignored" * (key in _SETTINGS) for key in getattr(plain, "param_group_identifier_keys", ()))
     identifiers = [tuple(group.get(key) for key in keys) for group in optimizer.param_groups]
     # Only the distributed optimizer can give two groups the same saved one.
     modules = (sharded, plain) if len(set(identifiers)) == len(identifiers) else (sharded,)
     with contextlib.ExitStack() as patches:
-        for module in modules if keys else ():
-            reason = "A resume may change the learning rate, so it cannot identify a parameter group."
-            patches.enter_context(patched(module, "param_group_identifier_keys", keys, reason=reason))
+        for module in modules:
+            if hasattr(module, "param_group_identifier_keys"):
+                reason = "A resume may change the learning rate, so it cannot identify a parameter group."
+                patches.enter_context(patched(module, "param_group_identifier_keys", keys, reason=reason))
         yield
 
 

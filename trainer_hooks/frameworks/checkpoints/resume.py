@@ -93,7 +93,8 @@ def choose_start(args: Namespace, history: History) -> Start:
     """
     roles = options_by_role(args)
     start = Start(roles) if history.first is None else _continue_log(args, history)
-    exports_at_once = start.is_finished and option(args, "num_trainer_cells") is not None
+    may_be_finished = start.is_finished or (start.first_rollout > 0 and option(args, "num_rollout") is None)
+    exports_at_once = may_be_finished and option(args, "num_trainer_cells") is not None
     check_destinations(roles, history, start.first_rollout - exports_at_once)
     _check_files(args, history, start, start.first_rollout - 1)
     check_model(start.roles, resumes=start.resumes)

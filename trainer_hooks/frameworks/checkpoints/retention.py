@@ -9,14 +9,15 @@ The script's own saves overwrite what has their number, as they do without cells
 3. Nothing that only we write replaces an unmarked checkpoint, another run's checkpoint, or the dataset position of
    either. If any role's number is taken, all roles skip the save. A position without a checkpoint is not protected.
 4. Once all roles have completed a checkpoint and the event log covers it, this run's marked checkpoints are deleted if
-   they are older, or were rolled back.
+   they are older, or were rolled back. If the driver chooses the interval, the one from which a user has resumed stays
+   until the script's next save, because that user may have changed an option for the worse.
 5. If that checkpoint is the script's, the script's previous one is deleted too, if it is this run's and the present
    options say so. Adapters, symbolic links and a checkpoint that --ckpt-step has named stay.
 6. No deletion is replayed from the event log. A kill may therefore leave one checkpoint too many.
 7. A resume is refused if the tracker file of --save names another run's checkpoint that this run did not begin with, or
    one that this run has rolled back. `History` checks both at launch, before any file changes.
-8. On a full disk, recovery checkpoints that no resume could use are deleted, and all of them if the script's save needs
-   the space. The tracker file is moved off a checkpoint first.
+8. On a full disk, all recovery checkpoints but the latest that a resume could use are deleted, and that one too if the
+   script's save needs the space. The tracker file is moved off a checkpoint first.
 
 Megatron's own deletion is turned off in cells. It would delete a role's previous checkpoint before the other role has
 saved and before the log covers the new one, and it would take a recovery checkpoint for the script's.
@@ -42,6 +43,7 @@ from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
+from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import Settings, option, roles_in
 
 logger = logging.getLogger(__name__)
@@ -146,6 +148,8 @@ class Pruner:
         self._deletions = {path: deletion for path, deletion in self._deletions.items() if not deletion.done()}
         for owner, args in self._roles.items():
             replaced = set(_replaced_recovery_checkpoints(args, rollout))
+            if not self._requested[rollout] and _spares_resume_point(args):
+                replaced.discard(loaded_rollout(args))
             if owner in needed and self._requested[rollout].issuperset(needed):
                 older = {number for number in self._unreplaced[owner] if number < rollout}
                 self._unreplaced[owner] = [number for number in self._unreplaced[owner] if number not in older]
@@ -163,18 +167,25 @@ class Pruner:
         """Delete recovery checkpoints after a write of `role` has filled the disk (the module's invariant 8).
 
         Args:
-            keep_usable: Keep the checkpoints that all roles have completed.
+            keep_usable: Keep the latest checkpoint that all roles have completed.
             is_idle: Whether `role` has no write in the background. An incomplete checkpoint stays if it may be written.
         """
         self.finish()
         complete = {owner: directories.finish_times(args.save).keys() for owner, args in self._roles.items()}
+        usable = [
+            rollout
+            for owner, args in self._roles.items()
+            for rollout in complete[owner]
+            if (rollout in self._completed or rollout == loaded_rollout(args))  # Others may have been rolled back.
+            and all(rollout in complete.get(other, ()) for other in roles_in(args, rollout))
+        ]
+        kept = max(usable, default=None) if keep_usable else None
         for owner in sorted(self._roles, key=lambda owner: owner != role):
             args = self._roles[owner]
             rollouts = {
                 rollout
                 for rollout in _recovery_checkpoints(args)
-                if ((owner == role and is_idle) or rollout in complete[owner])
-                and not (keep_usable and all(rollout in complete.get(other, ()) for other in roles_in(args, rollout)))
+                if rollout != kept and ((owner == role and is_idle) or rollout in complete[owner])
             }
             # The incomplete ones go first, since a new tracker file needs space.
             for rollout in sorted(rollouts, key=lambda rollout: rollout in complete[owner]):
@@ -191,6 +202,10 @@ class Pruner:
         """Wait for the running deletions, because the next driver would not finish deleting a script checkpoint."""
         if self._deletions:
             wait(self._deletions.values(), _DELETE_S)
+
+
+def _spares_resume_point(args: Namespace) -> bool:
+    return Settings(args).measures_recovery_interval and not RestartState.current().is_restart
 
 
 def _recovery_checkpoints(args: Namespace) -> list[int]:

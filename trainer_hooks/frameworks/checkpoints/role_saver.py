@@ -134,27 +134,28 @@ class RoleSaver:
         if not directory or not (temporary or self._pruner.has_recovery_checkpoints()):
             return write(may_fail=False)
         results: list[object] = []
-        if rollout_id == self.latest or not checkpoint_dirs.is_full(directory):  # Adopting a checkpoint needs no space.
+        if temporary and checkpoint_dirs.lacks_room(directory):
+            self._free_space(keep_usable=True)
+        is_short = (temporary and checkpoint_dirs.lacks_room(directory)) or checkpoint_dirs.is_full(directory)
+        if rollout_id == self.latest or not is_short:  # Adopting a checkpoint needs no space.
             results = write(may_fail=True)
             if not _report_of(results).error:
                 return results
-        if self._free_space(keep_usable=temporary) and temporary:
-            self._timer.note_stall(rollout_id, 0.0)
-            self._log_failure(rollout_id, f"the disk of --save {directory} is full, so the run goes on without it")
-            return results
-        return write(may_fail=False)  # After any other error, the cell raises it, and another one takes over.
+            if not checkpoint_dirs.is_full(directory):
+                return write(may_fail=False)  # The cell then raises the error, and another one takes over.
+        self._free_space(keep_usable=temporary)
+        if not temporary:
+            return write(may_fail=False)
+        self._timer.note_stall(rollout_id, 0.0)
+        self._log_failure(rollout_id, f"the disk of --save {directory} is full, so the run goes on without it")
+        return results
 
-    def _free_space(self, *, keep_usable: bool) -> bool:
-        """If the disk is full, delete recovery checkpoints as `Pruner.free_space` does. Return whether it was full."""
-        if not checkpoint_dirs.is_full(self._args.save):
-            return False
+    def _free_space(self, *, keep_usable: bool) -> None:
+        cells = self._cells
         try:
-            self._pruner.free_space(
-                self._cells.role, self._cells.log, keep_usable=keep_usable, is_idle=not self.is_writing
-            )
+            self._pruner.free_space(cells.role, cells.log, keep_usable=keep_usable, is_idle=not self.is_writing)
         except OSError as error:
             logger.warning("The recovery checkpoints on the full disk were not deleted: %s", error)
-        return True
 
     def export(self, rollout_id: int) -> None:
         """Write --save-hf from the checkpoint of `rollout_id`, which the cells have loaded."""
@@ -339,7 +340,7 @@ class RoleSaver:
         cause = f"{self._cells.role} cell {save.cell.index} left the run before it had finalized its asynchronous save"
         if failure:
             cause = f"the {self._cells.role}'s background write has failed ({failure})"
-            if frees_space:
+            if frees_space and checkpoint_dirs.is_full(self._args.save):
                 self._free_space(keep_usable=True)
         self._log_failure(save.rollout_id, cause)
 

@@ -374,6 +374,8 @@ class FrameworkCells:
         is_wanted = makes_up or is_timely or is_recovery_due(self.args, rollout_id)
         is_due = is_wanted and not script_saves_after(self.args, rollout_id)
         if is_due and self.run.allows_recovery_save(self.args, rollout_id):
+            if is_timely and not self.has_finite_weights():  # The checkpoint might replace the run's only sound one.
+                return self.run.skip_recovery_save(rollout_id)
             force_sync = makes_up or rollout_id + 1 == self.args.num_rollout
             self._save(rollout_id, force_sync, for_recovery=True, keep=self.run.makes_up_after.get(rollout_id, False))
             if self.saver.latest != rollout_id and not self.saver.is_writing:

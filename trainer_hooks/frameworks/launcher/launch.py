@@ -57,7 +57,7 @@ from trainer_hooks.frameworks.launcher.defaults import (
 )
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training
 from trainer_hooks.frameworks.launcher.plan import Plan
-from trainer_hooks.frameworks.launcher.run_dir import check_save, expand_command_line
+from trainer_hooks.frameworks.launcher.run_dir import check_save, expand_command_line, refuse_preview_of_live_run
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.start_check import StartCheck
@@ -164,6 +164,7 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
     try:
         if is_launch_script(argv[0]):
             end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
+            refuse_preview_of_live_run(sys.argv[end + 1 :])
             with _explained(framework):
                 framework.submit(shlex.join(sys.argv[end + 1 :]))
             del sys.argv[end:]

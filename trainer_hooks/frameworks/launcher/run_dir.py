@@ -15,10 +15,12 @@ import atexit
 import os
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.heartbeat import MISSED_S, last_beat
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of, tracked, tracker_of
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
@@ -156,6 +158,15 @@ def _asks_miles_for_cells(words: Sequence[str]) -> bool:
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--ft-components", nargs="*", default=[])
     return "--use-fault-tolerance" in words and "train" in parser.parse_known_args(words)[0].ft_components
+
+
+def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
+    """Raise ConfigError for --dry-run through a launch script while the run is active, as such scripts kill Ray first."""
+    given, _ = _read(job_options, f"{RUN_DIR} --output-dir")
+    for directory in given.run_dir[-1:] + given.output_dir[-1:] if "--dry-run" in job_options else ():
+        if time.time() - last_beat(Path(directory)) < MISSED_S:
+            problem = f"--dry-run would end the active run in {directory}, because a launch script restarts Ray"
+            raise ConfigError([f"{problem} before it submits its job. First run `megatron-rollout stop {directory}`"])
 
 
 def check_save(args: argparse.Namespace) -> None:

@@ -21,6 +21,7 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
+from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.launcher.override_files import Options, OverrideFile, read_yaml
 from trainer_hooks.frameworks.launcher.run_dir import temporary_directory
@@ -99,7 +100,7 @@ def _start_over(args: Namespace, scratch: Path, copies: Path) -> None:
     all_options = [vars(args), *(overrides for file in files.values() for _, overrides in file.overrides)]
     saves = [options[name] for options in all_options for name in ("save", "critic_save") if options.get(name)]
     saves += [critic_directory(path) for path in saves]
-    can_start_over = bool(args.ref_load) or option(args, "megatron_to_hf_mode") == "bridge"
+    can_start_over = bool(args.ref_load or initial_load(args)) or option(args, "megatron_to_hf_mode") == "bridge"
     if can_start_over:
         vars(args).update(dict.fromkeys(_resuming_options(vars(args), saves)))
     for name, file in files.items():
