@@ -352,7 +352,7 @@ class LogReader:
         return body
 
     def decode(self, body: bytes) -> Event:
-        """Return the event of the last body from `read_bodies`, or of an earlier one whose kind needs no migration."""
+        """Return the event of the last body from `read_bodies`."""
         fields = json.loads("{" + body.decode())
         kind = fields.pop("kind")
         if kind == "run_started":

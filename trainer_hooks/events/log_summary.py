@@ -12,6 +12,8 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
+import orjson
+
 from trainer_hooks.events.formats import UnsupportedFormat
 from trainer_hooks.events.log import Event, LogCorrupt, LogReader
 from trainer_hooks.events.run_health import RunHealth
@@ -50,14 +52,14 @@ class LogSummary:
         """Return whether the file is no longer the log that has been read so far. Raises OSError."""
         if not self._reader.count:
             return False
-        with open(self.path, "rb") as file:
+        with open(self.path, "rb", buffering=0) as file:
             return file.read(_START_BYTES) != self._start or file.seek(0, 2) < self._reader.offset
 
     def read(self) -> float:
         """Read more of the log, and return the fraction that has been read. Call again while it is below 1."""
         self._problem = ""
         try:
-            with open(self.path, "rb") as file:
+            with open(self.path, "rb", buffering=0) as file:
                 self._start, size = file.read(_START_BYTES), file.seek(0, 2)
             deadline = time.monotonic() + _READ_S
             with closing(self._reader.read_bodies()) as bodies:
@@ -87,10 +89,10 @@ class LogSummary:
         timeline = takewhile(lambda entry: entry[0] >= start, reversed(self._timeline))
         has_dropped = len(self._timeline) == TIMELINE_EVENTS
         return {
-            "events": sorted(kept + [self._timeline_record(event) for _, event in timeline], key=itemgetter("seq")),
+            "events": sorted(kept + [_record(event) for _, event in timeline], key=itemgetter("seq")),
             "id": self._start.hex(),
             "count": self._reader.count,
-            "timeline_from": self._timeline_record(self._timeline[0][1])["time"] if has_dropped else 0,
+            "timeline_from": _record(self._timeline[0][1])["time"] if has_dropped else 0,
             "health": self._health.metrics(),
             "costs": list(self._health.costs().items()),
             "excluded": self._health.describe_exclusions(),
@@ -120,9 +122,6 @@ class LogSummary:
             record["health"] = self._health.metrics()
         self._kept.append(record)
 
-    def _timeline_record(self, event: Event | bytes) -> dict[str, Any]:
-        return _record(self._reader.decode(event) if isinstance(event, bytes) else event)
-
     def _is_routine_refit(self, body: bytes) -> bool:
         """Return whether a `refit` is a successful weight update of a server that was already serving.
 
@@ -140,8 +139,13 @@ class LogSummary:
             self._serving.discard(event["cell"])
 
 
-def _record(event: Event) -> dict[str, Any]:
-    record = {"seq": event.seq, "time": event.time, "kind": event.kind, **event.fields}
-    for name in record.keys() & {"samples", "skipped"}:
-        record[name] = len(record[name])
+def _record(event: Event | bytes) -> dict[str, Any]:
+    """Return what the page gets of an event, or of the body of one whose kind no migration changes."""
+    if isinstance(event, bytes):
+        record = orjson.loads(b"{" + event)
+    else:
+        record = {"seq": event.seq, "time": event.time, "kind": event.kind, **event.fields}
+    for name in ("samples", "skipped"):
+        if name in record:
+            record[name] = len(record[name])
     return record
