@@ -206,7 +206,7 @@ def job_of(row: str, args: argparse.Namespace, common: list[str]) -> Job:
 
 def _lean_failure(run: Run, steps: int) -> str:
     """Return why a lean row's steps are not those that its ratio assumes, or ""."""
-    said = [line for line in run.text("driver.log").splitlines() if line.startswith("--lean-steps omits")]
+    said = [line for line in run.text("driver.log").splitlines() if line.lstrip().startswith("Lean steps:")]
     if said and f" in {steps - 1} of {steps} rollouts" in said[0]:
         return ""
     return f"{run.directory.name} should have {steps - 1} lean steps and a complete one, but the launcher said {said}"
