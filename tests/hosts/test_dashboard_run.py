@@ -31,12 +31,12 @@ def test_a_run_is_killed_rolls_back_and_fails(tmp_path, monkeypatch):
         (run.directory / "raise-5").touch()
         run.start()
         try:
-            run.until(lambda: len(run.events("generation_began")) == 4)
+            run.until(lambda: len(run.events("committed")) == 6)
             control = json.loads((run.directory / "control.json").read_text())
             browser.open(f"{control['url']}/#{control['token']}")
             browser.wait_for_text("#audit", "The audit is clean so far")
             browser.wait_for_text("#found", "samples of rollout 2")
-            assert browser.text("#state") == "running" and "has been generating for" in browser.text("#status")
+            assert browser.text("#state") == "running" and "trainer cells ready 1 of 1" in browser.text("#facts")
             assert "rollouts trained 3 " in browser.text("#facts") and browser.errors == []
             run.driver.kill()
             run.driver.wait()
