@@ -15,7 +15,7 @@ from trainer_hooks.events.log import LogCorrupt, iter_events
 def main(argv: Sequence[str] | None = None) -> int:
     """Audit the log that the command line names, print the result and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.audit", description=__doc__)
-    parser.add_argument("log", help="a run's --output-dir, or its event log")
+    parser.add_argument("log", help="a run's --run-dir or --output-dir, or its event log")
     parser.add_argument("--unfinished", action="store_true", help="accept a running, failed or killed run")
     parser.add_argument("--shrinks", type=int, help="require that exactly this many cells left a quorum")
     parser.add_argument("--heals", type=int, help="require that exactly this many cells were healed by a peer")

@@ -382,7 +382,7 @@ def page(trial: Path) -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     """Print the report. Return 0 even if checks have failed, or 2 if the directory holds no trial or readable run."""
     parser = argparse.ArgumentParser(prog="megatron-rollout report", description=__doc__)
-    parser.add_argument("directory", type=Path, help="$TRIAL of docs/trial.md, or the --output-dir of a run with cells")
+    parser.add_argument("directory", type=Path, help="$TRIAL of docs/trial.md, or the directory of a run with cells")
     directory = parser.parse_args(argv).directory
     if os.path.exists(directory / "events.jsonl"):
         try:
@@ -393,5 +393,5 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(page(directory))
     else:
         problem = f"{directory} has no file of a trial, such as record.log, and no events.jsonl"
-        return reject(ValueError(f"{problem}; give $TRIAL of docs/trial.md, or the --output-dir of a run with cells"))
+        return reject(ValueError(f"{problem}; give $TRIAL of docs/trial.md, or the directory of a run with cells"))
     return 0

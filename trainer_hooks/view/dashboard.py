@@ -93,7 +93,7 @@ def _file(path: Path) -> Response:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.view", description=__doc__.splitlines()[0])
-    parser.add_argument("run", type=Path, metavar="RUN_DIR", help="The run's --output-dir.")
+    parser.add_argument("run", type=Path, metavar="RUN_DIR", help="The run's --run-dir or --output-dir.")
     parser.add_argument("--port", type=int, default=0, help="Port on the loopback address (default: a free port).")
     options = parser.parse_args(argv)
     if not any((options.run / name).exists() for name in _LOGS):
