@@ -21,17 +21,20 @@ class Heartbeat:
     def __init__(self, directory: Path) -> None:
         self._path = directory / HEARTBEAT_FILE
         self._stopped = threading.Event()
-        threading.Thread(target=self._beat, name="run-heartbeat", daemon=True).start()
+        self._beat()
+        threading.Thread(target=self._keep_beating, name="run-heartbeat", daemon=True).start()
 
     def stop(self) -> None:
         """Write no further beat. The file stays, so that it dates the end of a launch that has logged none."""
         self._stopped.set()
 
+    def _keep_beating(self) -> None:
+        while not self._stopped.wait(_PERIOD_S):
+            self._beat()
+
     def _beat(self) -> None:
-        while not self._stopped.is_set():
-            with suppress(OSError):  # The event log reports a failing disk.
-                write_atomically(self._path, f"{time.time():.3f}\n")
-            self._stopped.wait(_PERIOD_S)
+        with suppress(OSError):  # The event log reports a failing disk.
+            write_atomically(self._path, f"{time.time():.3f}\n")
 
 
 def last_beat(directory: Path) -> float:

@@ -13,6 +13,7 @@ from test_lean_steps import options
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.heartbeat import HEARTBEAT_FILE
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
@@ -208,6 +209,9 @@ def test_a_launch_script_is_not_previewed_beside_its_live_run(tmp_path):
     refuse_preview_of_live_run(options[:2])
     with pytest.raises(ConfigError, match="--dry-run would end the active run"):
         refuse_preview_of_live_run(options)
+    with EventLog(tmp_path / "events.jsonl") as log:
+        log.append("run_finished", rollouts=1)
+    refuse_preview_of_live_run(options)  # The last beat is still recent.
 
 
 def measured_run(tmp_path, **options):

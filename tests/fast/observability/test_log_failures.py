@@ -15,6 +15,8 @@ def test_the_file_is_always_a_prefix_and_complete_after_the_failures(seed, tmp_p
     synced = 0
 
     def failing_write(fd, data):
+        if fd != log._fd:  # Another test's thread is writing.
+            return write(fd, data)
         if rng.random() < 0.3:
             write(fd, data[: rng.randrange(len(data))])
             raise OSError(28, "No space left on device")
@@ -22,6 +24,8 @@ def test_the_file_is_always_a_prefix_and_complete_after_the_failures(seed, tmp_p
 
     def failing_fsync(fd):
         nonlocal synced
+        if fd != log._fd:
+            return
         if rng.random() < 0.3:
             os.ftruncate(fd, synced)  # The kernel may drop what it could not write.
             raise OSError(122, "Disk quota exceeded")

@@ -14,6 +14,7 @@ from framework_twin import Twin
 from saving_runs import STEPS, CannotLoad, Killed, Script, is_periodic, rollouts_in, weights_in
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.heartbeat import HEARTBEAT_FILE
 from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, position_file, tracked
 
 
@@ -273,7 +274,7 @@ class CheckedScript(Script):
             self.counts["refusals"] += 1
             self.new_run(self.options["save"], self.rng.choice((self.options["save"], self.new_directory())))
         if not self.has_loaded:
-            saved = {path: state for path, state in before.items() if not path.endswith(".jsonl")}
+            saved = {path: state for path, state in before.items() if not path.endswith((".jsonl", HEARTBEAT_FILE))}
             assert saved.items() <= self.files().items(), "a launch has changed --save before it had loaded"
         interval, end = self.options["save_interval"], self.options["num_rollout"]
         assert all(number in self.requested or is_periodic(number, interval, None, end) for number in self.exports)

@@ -269,6 +269,7 @@ class Script:
             self.point("launch")
             self.run = run = Run(args.output_dir, 1, False, ())
             stack.enter_context(run.log)
+            stack.callback(run._heartbeat.stop)  # It would end with the driver's process.
             stack.callback(run.pruner.finish)
             groups = {}
             for role, own in self._roles(args).items():

@@ -42,6 +42,6 @@ def test_the_frameworks_environments_have_their_versions_only_in_pins():
 
 def test_the_installer_leaves_only_the_cuda_libraries_to_another_torch_build():
     pins = runpy.run_path(str(ROOT / "install.py"))["_pins"]
-    assert versions(pins(None).splitlines()) == OLDEST
+    assert versions(pins("cu130").splitlines()) == OLDEST
     left_open = OLDEST.keys() - versions(pins("cu128").splitlines())
     assert {"nvidia-nccl-cu13", "cuda-toolkit"} <= left_open and not {"torch", "megatron-core", "ray"} & left_open

@@ -30,6 +30,7 @@ from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import option
+from trainer_hooks.stop.ending import is_end, last_turn
 
 _REPLACED = "--load --save --critic-load --critic-save --megatron-config-path"
 _READ = f"""{RUN_DIR} {CELLS} --output-dir --scratch-dir --save-interval --ref-load --megatron-to-hf-mode --ckpt-step
@@ -164,7 +165,9 @@ def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
     """Raise ConfigError for --dry-run through a launch script while the run is active, as such scripts kill Ray first."""
     given, _ = _read(job_options, f"{RUN_DIR} --output-dir")
     for directory in given.run_dir[-1:] + given.output_dir[-1:] if "--dry-run" in job_options else ():
-        if time.time() - last_beat(Path(directory)) < MISSED_S:
+        if time.time() - last_beat(Path(directory)) < MISSED_S and not (
+            (turn := last_turn(directory)) and is_end(turn)
+        ):
             problem = f"--dry-run would end the active run in {directory}, because a launch script restarts Ray"
             raise ConfigError([f"{problem} before it submits its job. First run `megatron-rollout stop {directory}`"])
 
