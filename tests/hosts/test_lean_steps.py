@@ -31,10 +31,10 @@ from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
 slow = pytest.mark.slow
 
-ROLLOUTS, COMPLETE = 12, [0, 10]
+ROLLOUTS, COMPLETE = 12, [0, 3, 10]
 #: Every advantage of this rollout is zero. In the others, half of the groups have equal rewards.
 WITHOUT_SIGNAL = 4
-SKIPPED = 9 * 8 + 16
+SKIPPED = 8 * 8 + 16
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
 #: The options of the frameworks' Qwen3-4B scripts that decide which passes run.
 STOCK = f"--global-batch-size 16 --use-kl-loss --kl-loss-coef 0.00 --kl-loss-type low_var_kl {RECOMPUTE}"
@@ -187,7 +187,7 @@ def test_one_cell_trains_the_stock_options_to_the_bit_with_a_fraction_of_the_pas
     assert bool(found.having(f"train/ppo_kl{OF_TRAINED}")) != IS_MILES, "Miles has lost the pass that it needs"
     lean = sorted(set(range(ROLLOUTS)) - {*COMPLETE, WITHOUT_SIGNAL})
     assert found.having(f"train/entropy_loss{OF_TRAINED}") == found.having(f"rollout/returns{OF_TRAINED}") == lean
-    assert [layer_runs(found, rollout) for rollout in COMPLETE] == [layer_runs(stock, 0)] * 2
+    assert [layer_runs(found, rollout) for rollout in COMPLETE] == [layer_runs(stock, 0)] * len(COMPLETE)
     runs = {(layer_runs(stock, rollout), layer_runs(found, rollout)) for rollout in lean}
     assert runs == {(48, 16) if FRAMEWORK == "slime" else (64, 16)}
 
@@ -273,11 +273,11 @@ def test_dynamic_batches_differ_only_by_rounding(job, tmp_path):
 
 @slow
 def test_a_replacement_follows_the_drivers_schedule(job, stock, tmp_path):
-    """Its first rollout is lean, and it needs the healed reference weights in rollout 10."""
+    """Its first rollout is lean, and it needs the healed reference weights in rollouts 3 and 10."""
     found, counts = in_cells(job, tmp_path, "", cells=2, faults=["before_vote:SIGKILL:trainer:0@2"], wait=True)
     assert largest_difference(stock, found) < 1e-5 and len(found.weights) == 2
     assert (counts["cell_dead"], counts["samples skipped"]) == (1, SKIPPED)
-    assert found.having("train/kl_loss") == [10], "the cell that logged rollout 0 has died"
+    assert found.having("train/kl_loss") == [3, 10], "the cell that logged rollout 0 has died"
     assert found.rollouts[10]["train/kl_loss"] == pytest.approx(stock.rollouts[10]["train/kl_loss"], rel=1e-3)
 
 
@@ -291,13 +291,13 @@ def test_a_resume_begins_with_a_complete_rollout(job, stock, tmp_path, has_cell)
 
     train(f"--save {tmp_path}/saved --save-interval 3", range(3))
     found = train(f"--load {tmp_path}/saved", range(3, ROLLOUTS))
-    assert largest_difference(stock, found) == 0 and found.having("train/kl_loss") == [3]
+    assert largest_difference(stock, found) == 0 and found.having("train/kl_loss") == [3, 6]
 
 
 @slow
 def test_skip_zero_advantages_renames_its_means_and_skips_in_every_rollout(job, stock, tmp_path):
     found, counts = in_cells(job, tmp_path, SKIP)
-    assert largest_difference(stock, found) == 0 and counts["samples skipped"] == SKIPPED + 2 * 8
+    assert largest_difference(stock, found) == 0 and counts["samples skipped"] == SKIPPED + len(COMPLETE) * 8
     assert found.having("train/kl_loss") == [] and found.having(f"train/kl_loss{OF_TRAINED}") == COMPLETE
     assert found.having("train/entropy_loss") == found.having("rollout/returns") == []
     assert len(found.having(f"train/entropy_loss{OF_TRAINED}")) == ROLLOUTS - 1
@@ -327,10 +327,10 @@ def test_true_on_policy_has_the_same_weights_and_reports_its_difference(tmp_path
     more = "--rollout-batch-size 2 --n-samples-per-prompt 2 --global-batch-size 4 --data-pad-size-multiplier 8"
     expected = without_cells(job, more, prepare=make_exact)
     found, counts = in_cells(job, tmp_path, more, prepare=make_exact)
-    assert largest_difference(expected, found) == 0 and counts["samples skipped"] == 10 * 2
+    assert largest_difference(expected, found) == 0 and counts["samples skipped"] == 9 * 2
     assert_same_meaning(expected, found)
     metric = "train/train_rollout_logprob_max_diff"
-    assert found.having(metric) == COMPLETE and len(found.having(metric + OF_TRAINED)) == 10
+    assert found.having(metric) == COMPLETE and len(found.having(metric + OF_TRAINED)) == 9
 
 
 def run_script(job, output, more=""):
