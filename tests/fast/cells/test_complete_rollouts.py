@@ -52,5 +52,9 @@ def test_a_complete_rollout_is_no_hang(longer_micro_batches, cells, colocate):
         world, *outcome = play_healthy(functools.partial(LeanWorld, longer_micro_batches), 1, plan)
         alarms, violation, _ = alarms_of(world, *outcome)
     assert (alarms, violation) == ([], "")
-    *lean, complete = (end - begin for begin, end in map(world.training_s.get, range(1, COMPLETE_EVERY + 1)))
+    seconds = {rollout: end - begin for rollout, (begin, end) in world.training_s.items()}
+    lean, complete = (
+        [seconds[rollout] for rollout in range(COMPLETE_EVERY) if is_lean(rollout, 0)],
+        seconds[COMPLETE_EVERY],
+    )
     assert complete / (sum(lean) / len(lean)) == pytest.approx(FACTOR, rel=0.15)

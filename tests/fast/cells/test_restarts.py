@@ -64,7 +64,7 @@ def test_a_cell_of_four_nodes_gives_its_one_spare_to_the_rank_that_has_failed(ki
 
 def test_blaming_all_nodes_of_a_cell_alike_needs_more_restarts(monkeypatch):
     suspect = Fleet.suspect
-    monkeypatch.setattr(Fleet, "suspect", lambda self, cell, *ranks: suspect(self, cell))
+    monkeypatch.setattr(Fleet, "suspect", lambda self, cell, *ranks, **more: suspect(self, cell, **more))
     faults = [replace(GPU_BREAKS, target=target) for target in (0.0, 0.25, 0.5, 0.75)]
     assert max(run(fault, proves_gpu_faults=False, **FOUR_NODES)["restarts"] for fault in faults) > 1
 
@@ -88,7 +88,7 @@ def test_a_spare_that_cannot_start_costs_another_restart(monkeypatch, colocate):
 
 @pytest.mark.parametrize("seed", [280736, 280772, 280805, 281027, 9120521, 9120636])
 def test_a_restart_leaves_the_node_of_a_weight_update_that_keeps_failing(seed, monkeypatch):
-    for name in ("_BAD_START", "_DEATH_IN_OUTAGE"):
+    for name in ("_BAD_START", "_DEATH_IN_OUTAGE", "_OTHER_CAUSE"):
         monkeypatch.setattr(f"simulation.user_plans.{name}", 0.0)
     assert_goes_on(play(seed, draw_user_plan(seed)), restarts=1, rollouts=7)
 
