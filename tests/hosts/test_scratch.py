@@ -26,12 +26,12 @@ IN_HELP = re.compile(r"(?i)\b(paths?|dir|director(y|ies)|folders?|files?|filenam
 NO_PATHS = """
     cell_save_timeout cuda_graph_config debug_tensor_dump_inject extra_high_precision_layers_megatron fastapi_root_path
     heterogeneous_layers_config_encoded_json hisparse_config kv_events_config memory_snapshot_path mm_process_config
-    model_config_parser model_loader_extra_config modelexpress_config recovery_save_interval
+    model_config_parser model_loader_extra_config modelexpress_config num_trainer_cells recovery_save_interval
     router_health_check_endpoint router_jwt_jwks_uri scratch_dir ssl_keyfile_password torchao_config use_session_server
     uvicorn_access_log_exclude_prefixes
 """
-#: Nothing reads the first, and the others belong to trackers that are turned off.
-UNUSED = ["file_storage_path", "mlflow_tracking_uri", "tb_project_name"]
+#: Nothing reads the first, the second has become `output_dir` and `save`, and the others' trackers are turned off.
+UNUSED = ["file_storage_path", "run_dir", "mlflow_tracking_uri", "tb_project_name"]
 
 
 def may_name_a_path(action):
