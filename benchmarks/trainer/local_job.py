@@ -17,6 +17,7 @@ from megatron_rollout.generation import Generation
 from megatron_rollout.runtime import device
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.events.log import EventLog
+from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.loop import train
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.profiling import Profile
@@ -115,4 +116,5 @@ def run(options: Sequence[str]) -> None:
         runtime.train_step = partial(_train_step, runtime.groups, args.num_critic_only_steps)
         runtime.begin = runtime.accept = runtime.finish_generation = lambda *_: None
         runtime.faults = SimpleNamespace(point=lambda name: None)
-        train(job, runtime, Report(args.output_dir, args.num_rollout))
+        checkpoints = Checkpoints(args, runtime.run, runtime.groups, job.prompts)
+        train(job, runtime, checkpoints, Report(args.output_dir, args.num_rollout))

@@ -70,7 +70,7 @@ def _launch(job: Job, report: Report, started: ExitStack) -> Ending | None:
         with waiting_for(lambda: cells if ray.is_initialized() else "Ray to start"):
             runtime = Runtime(args, started)
         checkpoints = Checkpoints(args, runtime.run, runtime.groups, job.prompts)
-        _train(job, runtime, checkpoints, report)
+        train(job, runtime, checkpoints, report)
         listener.begin_exit()
         return None
     except (Exception, KeyboardInterrupt) as error:
@@ -99,7 +99,7 @@ def _hide_worker_deaths(started: ExitStack) -> None:
             original({**data, "lines": lines}, ignore_prefix)
 
 
-def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) -> None:
+def train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) -> None:
     """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
     args = job.args
     runtime.can_recover = checkpoints.can_recover

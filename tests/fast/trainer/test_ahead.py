@@ -136,7 +136,7 @@ class Job:
         report = Report(self.args.output_dir, ROLLOUTS)
         report.note = lambda text: None
         try:
-            loop._train(self, self, checkpoints, report)
+            loop.train(self, self, checkpoints, report)
         finally:
             checkpoints._thread.shutdown()
             self.log.close()

@@ -42,7 +42,7 @@ def inputs(tmp_path_factory):
 def start(inputs, tmp_path, monkeypatch, capsys, caplog):
     """Return a function that runs a command up to the start of Ray, and returns (status, printed lines, warnings)."""
     monkeypatch.chdir(inputs)
-    monkeypatch.setattr(loop, "run", lambda job: job.open.close() or 0)
+    monkeypatch.setattr(loop, "run", lambda job, _keeps_ray: job.open.close() or 0)
     monkeypatch.setattr("signal.signal", lambda *_: None)
 
     def run(data):
