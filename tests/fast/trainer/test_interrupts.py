@@ -50,7 +50,7 @@ def train(run, monkeypatch, note, then, has_broken_weights=False):
     anything = SimpleNamespace(args=run.args, prompts=None, run=None, groups={}, note=note, fleet=fleet)
     monkeypatch.setattr(loop, "Runtime", lambda *_: anything)
     monkeypatch.setattr(loop, "Checkpoints", lambda *_: run.checkpoints)
-    monkeypatch.setattr(loop, "_train", rollouts)
+    monkeypatch.setattr(loop, "train", rollouts)
     with listener.handling_signals(), ExitStack() as started:
         return loop._launch(anything, anything, started)
 
