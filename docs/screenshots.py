@@ -1,7 +1,7 @@
 """Write a screenshot of the dashboard for the manual. This needs Chromium.
 
     python docs/screenshots.py built-in [RUN]   # dashboard.png: the built-in trainer, with a killed cell
-    python docs/screenshots.py slime [RUN]      # dashboard_slime.png: the live run of the trial
+    python docs/screenshots.py slime [RUN]      # dashboard_slime.png: slime, with a killed cell and a killed server
 
 Without the directory of a finished RUN, the script makes that run first. For slime, set SLIME_PYTHON to the Python of an
 environment from tests/hosts/make_env.sh. Leave the cores idle, because the picture shows the run's times.
@@ -33,7 +33,11 @@ for (const {box, metric} of charts) if (!shown.includes(metric)) box.style.displ
 for (const part of ["about-samples", "about-places", "about-shares", "about-events", "pointed"])
   id(part).style.display = "none";
 """
-SHOW_PHASES = 'id("about-events").style.display = "none";'
+SHOW_PHASES = """
+for (const {e} of failures) e.detail = e.detail?.replace(/ \\[.*]/, "");
+chooseFailure(failures[0]);
+for (const part of ["about-samples", "about-events"]) id(part).style.display = "none";
+"""
 
 
 def run_built_in(work: Path) -> Path:
@@ -43,9 +47,9 @@ def run_built_in(work: Path) -> Path:
 
 
 def run_slime(work: Path) -> Path:
-    test = ["tests/hosts/test_trial.py", "-m", "slow", "-k", "training_loop", "--basetemp", str(work / "test")]
+    test = ["tests/hosts/test_rollouts.py", "-k", "test_cells_train_while_the_next", "--basetemp", str(work / "test")]
     subprocess.run([os.environ["SLIME_PYTHON"], "-m", "pytest", *test], cwd=DOCS.parent, check=True)
-    return work / "test/trial0/trial/live"
+    return work / "test/test_cells_train_while_the_nex0/run"
 
 
 def screenshot(run: Path, script: str, picture: Path) -> None:
