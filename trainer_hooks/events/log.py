@@ -24,6 +24,7 @@ import os
 import re
 import threading
 import time
+from binascii import hexlify
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
@@ -326,30 +327,32 @@ class LogReader:
         with open(self.path, "rb", buffering=1 << 20) as file:
             if self.offset:  # A pipe cannot seek.
                 file.seek(self.offset)
-            for line in file:
+            for line in file:  # A long run has millions of lines.
                 if not line.endswith(b"\n"):
                     return
-                yield self._verify(line)
+                body = line[_BEGINNING_BYTES:-1]
+                checksum = _chain(self.checksum, body)
+                if not line.startswith(_BEGINNING % checksum):
+                    raise self._damage(line, checksum)
+                if b'"run_started"' in body and (fields := json.loads(b"{" + body))["kind"] == "run_started":
+                    self._format = fields.get("format", 1)
+                    check_format(self._format, EVENT_LOG_FORMAT, self._where)
+                self.count += 1
+                self.offset += len(line)
+                self.checksum = checksum
+                yield body
 
     @property
     def _where(self) -> str:
         return f"{self.path}, line {self.count + 1}"
 
-    def _verify(self, line: bytes) -> bytes:
-        match = _LINE_START.match(line)
-        if match is None:
-            raise LogCorrupt(f"{self._where}: does not begin with a checksum")
-        written, body = match[1].decode(), line[match.end() : -1]
-        if written != (expected := _chain(self.checksum, body)):
-            raise LogCorrupt(
-                f"{self._where}: checksum {written} does not follow from this line and the one before (expected "
-                f"{expected}): edited, moved, repeated, or lines before it are missing"
-            )
-        if b'"run_started"' in body and (fields := json.loads(b"{" + body))["kind"] == "run_started":
-            self._format = fields.get("format", 1)
-            check_format(self._format, EVENT_LOG_FORMAT, self._where)
-        self.count, self.offset, self.checksum = self.count + 1, self.offset + len(line), written
-        return body
+    def _damage(self, line: bytes, expected: bytes) -> LogCorrupt:
+        if (match := _LINE_START.match(line)) is None:
+            return LogCorrupt(f"{self._where}: does not begin with a checksum")
+        return LogCorrupt(
+            f"{self._where}: checksum {match[1].decode()} does not follow from this line and the one before (expected "
+            f"{expected.decode()}): edited, moved, repeated, or lines before it are missing"
+        )
 
     def decode(self, body: bytes) -> Event:
         """Return the event of the last body from `read_bodies`."""
@@ -360,6 +363,11 @@ class LogReader:
         if self._format == 1:
             fields = migrate_event(kind, fields)
         return Event(fields.pop("seq"), fields.pop("time"), kind, fields)
+
+
+def kind_of(body: bytes) -> bytes:
+    """Return the kind of a body from `LogReader.read_bodies`, without decoding it."""
+    return head[1] if (head := _KIND.match(body)) else b""
 
 
 def iter_events(path: str | os.PathLike[str]) -> Iterator[Event]:
@@ -381,27 +389,29 @@ def read_events(path: str | os.PathLike[str]) -> list[Event]:
 # Limits what each append copies while a long backlog cannot be written.
 _WRITE_BYTES = 1 << 20
 # The first line is chained to this checksum.
-_FIRST = "0" * 32
+_FIRST = b"0" * 32
+_BEGINNING = b'{"sum":"%s",'
 _LINE_START = re.compile(rb'\{"sum":"([0-9a-f]{32})",')
 # The beginning of a log includes its first checksum, which tells it from any other log.
-_BEGINNING_BYTES = 42
+_BEGINNING_BYTES = len(_BEGINNING % _FIRST)
+_KIND = re.compile(rb'"seq":\d+,"time":[^,]+,"kind":"(\w+)"')
 # The errors of a mount that lacks an operation.
 _UNSUPPORTED = errno.EINVAL, errno.ENOSYS, errno.ENOTSUP
 _CLOSED = ValueError("the log was closed")
 
 
-def _encode(event: Event, previous: str) -> tuple[bytes, str]:
+def _encode(event: Event, previous: bytes) -> tuple[bytes, bytes]:
     """Return the event's line and its checksum."""
     payload = {"seq": event.seq, "time": event.time, "kind": event.kind, **event.fields}
     if event.kind == "run_started":
         payload["format"] = EVENT_LOG_FORMAT
     body = json.dumps(payload, separators=(",", ":"), allow_nan=False).encode()[1:]
     chained = _chain(previous, body)
-    return b'{"sum":"%s",%s\n' % (chained.encode(), body), chained
+    return _BEGINNING % chained + body + b"\n", chained
 
 
-def _chain(previous: str, body: bytes) -> str:
-    return hashlib.blake2b(previous.encode() + body, digest_size=len(_FIRST) // 2).hexdigest()
+def _chain(previous: bytes, body: bytes) -> bytes:
+    return hexlify(hashlib.blake2b(previous + body, digest_size=16).digest())
 
 
 def _sync_directory(directory: Path) -> None:

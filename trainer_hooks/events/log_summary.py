@@ -15,16 +15,17 @@ from typing import Any
 import orjson
 
 from trainer_hooks.events.formats import UnsupportedFormat
-from trainer_hooks.events.log import Event, LogCorrupt, LogReader
+from trainer_hooks.events.log import Event, LogCorrupt, LogReader, kind_of
 from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.events.run_state import PER_CELL_KINDS, RunState
 
 #: How many of the latest per-cell events are kept for the timeline. With 128 cells these are about 150 rollouts.
 TIMELINE_EVENTS = 40_000
 _TIMELINE_KINDS = ("attempt", "phase")
-_HEAD = re.compile(rb'"seq":\d+,"time":[\d.]+,"kind":"(\w+)"')
 _SERVER = re.compile(rb'"rollout_cell":(\d+)')
 HIDDEN_KINDS = ("weights", "weight_versions", "vote", "abandoned", "place", "nodes_suspected", "fault_observed")
+#: Whether the timeline has each of the kinds that are not decoded.
+_IS_SHOWN = {kind.encode(): kind not in HIDDEN_KINDS for kind in PER_CELL_KINDS}
 #: One request reads for at most this many seconds, and then reports its progress.
 _READ_S = 0.5
 #: The first checksum identifies a log.
@@ -64,7 +65,13 @@ class LogSummary:
             deadline = time.monotonic() + _READ_S
             with closing(self._reader.read_bodies()) as bodies:
                 for body in bodies:
-                    self._add(body)
+                    kind = kind_of(body)
+                    # These are most of a log, and most of them are dropped without being decoded.
+                    if kind in _IS_SHOWN or (kind == b"refit" and self._is_routine_refit(body)):
+                        if _IS_SHOWN.get(kind, True):
+                            self._timeline.append((self._reader.count - 1, body))
+                        continue
+                    self._add(self._reader.decode(body))
                     if time.monotonic() >= deadline:
                         return min(1.0, self._reader.offset / max(size, 1))
         except (LogCorrupt, UnsupportedFormat, OSError) as error:
@@ -100,13 +107,7 @@ class LogSummary:
             "problem": self._problem,
         }
 
-    def _add(self, body: bytes) -> None:
-        kind = head[1].decode() if (head := _HEAD.match(body)) else ""
-        if kind in PER_CELL_KINDS or (kind == "refit" and self._is_routine_refit(body)):
-            if kind not in HIDDEN_KINDS:  # These are most of a log, and most of them are dropped without being decoded.
-                self._timeline.append((self._reader.count - 1, body))
-            return
-        event = self._reader.decode(body)
+    def _add(self, event: Event) -> None:
         self._follow_servers(event)
         self._health.see(event)
         self.state.see(event)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import Literal
 
@@ -60,8 +60,8 @@ class RunState:
         self._generations: dict[tuple[int, bool], float] = {}
         self._rollouts = 0
         #: By rollout: how many samples each role must train, and how many it has trained.
-        self._due: dict[int, Counter[str]] = {}
-        self._trained: dict[int, Counter[str]] = {}
+        self._due: dict[int, Counter[str]] = defaultdict(Counter)
+        self._trained: dict[int, Counter[str]] = defaultdict(Counter)
 
     def see(self, event: Event) -> None:
         """Account for the next event."""
@@ -84,16 +84,17 @@ class RunState:
         elif kind == "generation_ended":
             self._generations.pop((event["rollout_id"], event["evaluation"]), None)
         elif kind == "accepted":
-            due = self._due.setdefault(event["rollout_id"], Counter())
-            due.update(dict.fromkeys(event["roles"], len(event["samples"])))
+            for role in event["roles"]:
+                self._due[event["rollout_id"]][role] += len(event["samples"])
         elif kind == "committed" and event["rollout_id"] >= 0:  # The warm-up has negative IDs.
-            trained = self._trained.setdefault(event["rollout_id"], Counter())
+            trained = self._trained[event["rollout_id"]]
             trained[event["role"]] += len(event["samples"]) + len(event.get("skipped", ()))
-            if trained >= self._due.get(event["rollout_id"], Counter()):
+            if all(trained[role] >= count for role, count in self._due[event["rollout_id"]].items()):
                 self._rollouts = event["rollout_id"] + 1
         elif kind == "restored":
             self._rollouts = 1 + max((step[0] for step in event["steps"].values() if step is not None), default=-1)
-            self._trained = {rollout: counts for rollout, counts in self._trained.items() if rollout < self._rollouts}
+            for rollout in [rollout for rollout in self._trained if rollout >= self._rollouts]:
+                del self._trained[rollout]
             for rollout in event["lost_rollouts"]:
                 self._due.pop(rollout, None)
 

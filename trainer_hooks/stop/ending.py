@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import math
-import re
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.events.log import Event, EventLog, LogReader
+from trainer_hooks.events.log import Event, EventLog, LogReader, kind_of
 from trainer_hooks.failures import optional_file
 
 #: Why nothing is saved if the user does not wait.
 CANCELLED = "a second Ctrl-C has cancelled the save"
-_TURN = re.compile(rb'"seq":\d+,"time":[^,]+,"kind":"(run_started|launch_ended|run_finished)"')
+_TURNS = b"run_started", b"launch_ended", b"run_finished"
 
 
 @dataclass(frozen=True)
@@ -46,7 +45,7 @@ def last_turn(directory: str | Path, log_bytes: float = math.inf) -> Event | Non
     reader, last = LogReader(Path(directory, "events.jsonl")), None
     with contextlib.suppress(OSError, ValueError):
         for body in reader.read_bodies():
-            if reader.offset <= log_bytes and _TURN.match(body):
+            if reader.offset <= log_bytes and kind_of(body) in _TURNS:
                 last = reader.decode(body)
     return last
 

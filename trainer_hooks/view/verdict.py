@@ -66,6 +66,7 @@ class AuditProcess:
         pipe = subprocess.PIPE
         # In its own process group, it does not get the terminal's Ctrl-C.
         self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, process_group=0)
+        os.setpriority(os.PRIO_PROCESS, self._process.pid, 19)
         self._listener = threading.Thread(target=self._listen, name="audit-verdicts", daemon=True)
         self._listener.start()
 
@@ -91,7 +92,6 @@ class AuditProcess:
 
 def _follow(log: Path) -> None:
     """Print both kinds of verdict whenever the log has grown, until standard input is closed."""
-    os.nice(19)
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Exit quietly if the parent has.
     reader, auditor, reported = LogReader(log), Auditor(), 0
     while True:

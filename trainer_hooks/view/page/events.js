@@ -61,22 +61,23 @@ let wantedLines = PAGE_OF_LINES;
 
 function addLine(e) {
   if (tell[e.kind] === null) return;
-  const [group, summary] = groupOf(e), before = lines.at(-1);
-  if (group && before?.group == group) return void (before.text = summary(++before.count));
-  const [text, mood] = tell[e.kind]?.(e) ?? [e.kind.replaceAll("_", " ")];
-  lines.push({seq: e.seq, time: e.time, text, mood, group, count: 1});
+  const [group] = groupOf(e), before = lines.at(-1);
+  if (group && before?.group == group) before.count++; else lines.push({e, group, count: 1});
 }
+// Return a line's text and severity. Few lines of a long run are ever shown, so they are worded only then.
+const wording = line => line.count > 1 ? [groupOf(line.e)[1](line.count)]
+  : line.words ??= tell[line.e.kind]?.(line.e) ?? [line.e.kind.replaceAll("_", " ")];
 
 function showEvents() {
-  const list = id("events"), all = lines.filter(line => line.mood || !id("trouble").checked);
-  const chosen = all.findIndex(line => line.seq == chosenFailure?.e.seq);
+  const list = id("events"), all = id("trouble").checked ? lines.filter(line => wording(line)[1]) : lines;
+  const chosen = all.findIndex(line => line.e == chosenFailure?.e);
   const end = chosen < 0 ? all.length : chosen + PAGE_OF_LINES / 2;
   let begin = Math.max(0, Math.min(end, all.length) - wantedLines);
   if (list.scrollTop > 0 && chosen < 0)  // New lines must not push out those that are being read.
-    begin = Math.min(begin, Math.max(0, all.findIndex(line => line.seq >= list.oldest)));
-  list.oldest = all[begin]?.seq;
+    begin = Math.min(begin, Math.max(0, all.findIndex(line => line.e.seq >= list.oldest)));
+  list.oldest = all[begin]?.e.seq;
   id("about-events").hidden = !lines.length;
-  const rows = all.slice(begin, end).reverse().map(({seq, time, text, mood}) =>
+  const rows = all.slice(begin, end).reverse().map(line => [line.e, wording(line)]).map(([{seq, time}, [text, mood]]) =>
     make("li", {"data-key": seq, class: seq == chosenFailure?.e.seq ? "chosen" : ""}, make("time", {}, clock(time)), make("span", mood, text)));
   if (end < all.length) rows.unshift(make("li", "quiet", "Later events are hidden while a failure is chosen."));
   if (begin) rows.push(make("li", {"data-key": "earlier"}, make("button", "link", `show earlier events (${number(begin)})`)));
