@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from array import array
+import struct
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -13,6 +13,8 @@ from torch import Tensor
 
 from megatron_rollout.engine.sampler.memory import rows_at_once
 from megatron_rollout.runtime.device import to_host
+
+_PAIR = struct.Struct("if")
 
 
 @dataclass
@@ -44,24 +46,30 @@ class Draws:
         assert self.top is not None
         return *_top_as_bytes(*self.top), 4 * self.top[0].shape[1]
 
-    def _top(self, row: int, count: int) -> tuple[bytes, bytes]:
-        """Return the int32 ids and the float32 logprobs of a row's `count` most likely tokens."""
-        if row in self.wide_top:
-            return _top_as_bytes(*(part[:count] for part in self.wide_top[row]))
-        ids, logprobs, size = self._top_bytes
+    @functools.cached_property
+    def _top_pairs(self) -> tuple[bytes, int]:
+        """The same with each id before its logprob."""
+        assert self.top is not None
+        return _top_as_pairs(*self.top), _PAIR.size * self.top[0].shape[1]
+
+    def _span(self, row: int, length: int, size: int) -> slice:
         start = size * (row if self.top_rows is None else self.top_rows[row])
-        span = slice(start, start + min(4 * count, size))
-        return ids[span], logprobs[span]
+        return slice(start, start + min(length, size))
 
     def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
         """Return (token id, logprob) for the `count` most likely tokens of a row."""
-        ids, logprobs = self._top(row, count)
-        return tuple(zip(array("i", ids), array("f", logprobs), strict=True))
+        if row in self.wide_top:
+            return tuple(_PAIR.iter_unpack(_top_as_pairs(*(part[:count] for part in self.wide_top[row]))))
+        pairs, size = self._top_pairs
+        return tuple(_PAIR.iter_unpack(pairs[self._span(row, _PAIR.size * count, size)]))
 
     def packed_top_logprobs(self, row: int, count: int) -> bytes:
         """Return a row's `count` most likely tokens as bytes: their int32 ids, followed by their float32 logprobs."""
-        ids, logprobs = self._top(row, count)
-        return ids + logprobs
+        if row in self.wide_top:
+            return b"".join(_top_as_bytes(*(part[:count] for part in self.wide_top[row])))
+        ids, logprobs, size = self._top_bytes
+        span = self._span(row, 4 * count, size)
+        return ids[span] + logprobs[span]
 
     @property
     def nuclei(self) -> dict[int, tuple[bytes, float]]:
@@ -102,6 +110,10 @@ class Draws:
 
 def _top_as_bytes(ids: Tensor, logprobs: Tensor) -> tuple[bytes, bytes]:
     return ids.numpy().astype(np.int32).tobytes(), logprobs.numpy().tobytes()
+
+
+def _top_as_pairs(ids: Tensor, logprobs: Tensor) -> bytes:
+    return np.stack([ids.numpy().astype(np.int32), logprobs.numpy().view(np.int32)], -1).tobytes()
 
 
 def _split(values: np.ndarray, bounds: np.ndarray) -> list[bytes]:
