@@ -22,4 +22,4 @@ def test_a_node_with_a_cell_and_a_server_is_cut_from_the_other_servers(independe
     script = dict(overlaps=True, independent_senders=independent_senders, skips_polls=True)
     with simulated():
         outcome = simulate(0, plan=Plan(**sizes, **times, **script, options=OPTIONS, faults=(cut,)))
-    assert outcome.violation == "" and 120 < outcome.longest_stall_s < 35 * 60
+    assert outcome.violation == "" and 120 < outcome.longest_stall_s < 25 * 60

@@ -83,7 +83,7 @@ def test_a_bad_server_that_always_returns_extends_the_recovery_timeout_only_twic
     monkeypatch.setattr(recovery_deadline, "time", MagicMock(monotonic=lambda: 500.0 * hosts.failed_attempts))
     with pytest.raises(RecoveryTimeout, match="failed 5 times in 2000 s"):
         hosts.update.send(0)
-    assert hosts.failed_attempts == 4 + 5
+    assert hosts.failed_attempts == 3 + 5
 
 
 def test_an_update_that_keeps_failing_goes_on_for_four_more_hours_if_the_run_cannot_restart(monkeypatch):
@@ -93,7 +93,7 @@ def test_an_update_that_keeps_failing_goes_on_for_four_more_hours_if_the_run_can
     monkeypatch.setattr(recovery_deadline, "time", MagicMock(monotonic=lambda: 3600.0 * hosts.failed_attempts))
     with pytest.raises(RecoveryTimeout):
         hosts.update.send(0)
-    assert hosts.failed_attempts == 4 + 5 + 4
+    assert hosts.failed_attempts == 3 + 5 + 4
 
 
 def test_attempts_at_an_update_that_cost_a_cell_do_not_use_up_the_recovery_timeout(monkeypatch):

@@ -83,7 +83,8 @@ def repeat_update(
         has_died: Returns whether a death explains the last failure. A restart budget must bound how often that happens.
         isolate: Removes the cell or server that keeps failing, and returns whether it found one.
         what: Names the update in messages.
-        tries: The failures without a death after which `isolate` is called.
+        tries: The failures without a death after which `isolate` is called. The fault has then proved to last, so each
+            further one calls it too.
     """
     error = None
     unexplained = 0
@@ -91,7 +92,7 @@ def repeat_update(
         logger.warning("Sending %s failed: %s", what, first_line(error))
         unexplained += not has_died()
         if unexplained == tries:
-            unexplained = 0
+            unexplained -= 1
             if not isolate(error):
                 raise RuntimeError(f"the servers did not accept {what}: {first_line(error)}") from error
 
