@@ -130,7 +130,7 @@ class Browser:
 
     def refresh(self):
         """Let the page refresh now, and return once it has drawn the result."""
-        self.wait("nextRefresh")
+        self.wait("nextRefresh && !clearTimeout(nextRefresh)")  # The page's own refresh must not begin beside this one.
         self.run("refresh().then(refreshSamples)")
 
     def each(self, selector, expression="e.innerText"):

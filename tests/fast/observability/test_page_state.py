@@ -88,8 +88,8 @@ def test_a_killed_run_is_silent_and_its_resume_is_starting(live, browser, view):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("trainer_hooks.events.run_state.MISSED_S", 0)
         browser.refresh()
-    assert pill(browser) == ("silent", "bad") and cell_states(browser) == {"unknown"}
-    assert "Silent since" in browser.text("#status") and "heartbeat has stopped" in browser.text("#status")
+        assert pill(browser) == ("silent", "bad") and cell_states(browser) == {"unknown"}
+        assert "Silent since" in browser.text("#status") and "heartbeat has stopped" in browser.text("#status")
     live.say("run_started", run="demo", trainer_cells=2, rollout_cells=2, resumed=True)
     live.beat()
     browser.refresh()
