@@ -168,6 +168,22 @@ def test_samples_that_could_not_be_saved_are_drawn_again(start, monkeypatch, war
     assert "8 open groups are drawn again, because their samples were not saved." in warnings
 
 
+@pytest.mark.parametrize(
+    "reward", [float("nan"), np.float32("inf"), torch.tensor(float("nan")), {"score": float("nan")}], ids=repr
+)
+def test_open_samples_are_drawn_again_if_one_has_a_reward_that_is_not_finite(start, warnings, reward):
+    """Otherwise every resume would fail on the same sample."""
+    expected = start("", "alone").rollouts(4)
+    more = AHEAD + " --reward-key score" * isinstance(reward, dict)
+    (first := start(more)).rollouts(2)
+    first.source.rollouts.groups[0][0][0].reward = reward
+    first.source.save(1)
+    first.source.finish_save()
+    batches = start(more, events=first.events).resume(1).rollouts(2, 4)
+    assert [[row[:-1] for row in batch] for batch in batches] == [[row[:-1] for row in batch] for batch in expected[2:]]
+    assert "8 open groups are drawn again, because one has a reward that is not finite." in warnings
+
+
 def test_the_files_go_when_their_checkpoints_do(start):
     run = start(AHEAD)
     saved = Path(run.args.save)
