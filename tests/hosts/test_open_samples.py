@@ -169,19 +169,26 @@ def test_samples_that_could_not_be_saved_are_drawn_again(start, monkeypatch, war
 
 
 @pytest.mark.parametrize(
-    "reward", [float("nan"), np.float32("inf"), torch.tensor(float("nan")), {"score": float("nan")}], ids=repr
+    ("more", "field", "value"),
+    [
+        ("", "reward", float("nan")),
+        ("", "reward", np.float32("inf")),
+        ("", "reward", torch.tensor(float("nan"))),
+        ("--reward-key score", "reward", {"score": float("nan")}),
+        ("", "rollout_log_probs", [float("nan")]),
+    ],
+    ids=repr,
 )
-def test_open_samples_are_drawn_again_if_one_has_a_reward_that_is_not_finite(start, warnings, reward):
+def test_open_samples_are_drawn_again_if_one_has_a_number_that_is_not_finite(start, warnings, more, field, value):
     """Otherwise every resume would fail on the same sample."""
     expected = start("", "alone").rollouts(4)
-    more = AHEAD + " --reward-key score" * isinstance(reward, dict)
-    (first := start(more)).rollouts(2)
-    first.source.rollouts.groups[0][0][0].reward = reward
+    (first := start(more := f"{AHEAD} {more}")).rollouts(2)
+    setattr(first.source.rollouts.groups[0][0][0], field, value)
     first.source.save(1)
     first.source.finish_save()
     batches = start(more, events=first.events).resume(1).rollouts(2, 4)
     assert [[row[:-1] for row in batch] for batch in batches] == [[row[:-1] for row in batch] for batch in expected[2:]]
-    assert "8 open groups are drawn again, because one has a reward that is not finite." in warnings
+    assert "8 open groups are drawn again, because one has a number that is not finite." in warnings
 
 
 def test_the_files_go_when_their_checkpoints_do(start):

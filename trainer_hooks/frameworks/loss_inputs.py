@@ -9,17 +9,18 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.supervision.diagnosis import Cause, DiagnosedError, Diagnosis
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 logger = logging.getLogger(__name__)
 
 #: The entry of a stored batch that lists its `BadNumber`s, the likeliest origin first.
 BAD_NUMBERS = "bad_numbers"
+_OF_TOKENS = "rollout_log_probs", "teacher_log_probs", "opd_reverse_kl"
 _FLOAT32_MAX = 3.4028234e38
 
 
@@ -61,11 +62,20 @@ def find_bad_numbers(args: object, batch: Batch) -> list[BadNumber]:
     raw = dict(_not_finite(batch, "raw_reward"))
     found.sort(key=lambda bad: bad[1] not in raw)
     weights_tokens = option(args, "use_tis") or option(args, "get_mismatch_metrics")
-    if weights_tokens and not option(args, "custom_tis_function_path"):  # TIS clamps an infinite ratio.
+    tis = Settings(args).given_tis_function_path or option(args, "custom_tis_function_path")  # Ours only wraps it.
+    if weights_tokens and (not tis or tis.endswith(".vanilla_tis_function")):  # TIS clamps an infinite ratio.
         logprobs = _not_finite(batch, "rollout_log_probs")
         found += [("rollout_log_probs", row, value, False) for row, value in logprobs if math.isnan(value)]
     indices = dict(enumerate(batch.get("sample_indices", ())))
     return [BadNumber(row, indices.get(row), field, value, only) for field, row, value, only in found]
+
+
+def have_bad_numbers(args: object, samples: Sequence[Any]) -> bool:
+    """Return whether one of the framework's samples, which may be unfinished, already has a `BadNumber`."""
+    key = option(args, "reward_key")
+    batch = {field: [getattr(sample, field, None) for sample in samples] for field in _OF_TOKENS}
+    batch["rewards"] = [one.reward.get(key) if isinstance(one.reward, dict) else one.reward for one in samples]
+    return bool(find_bad_numbers(args, batch))
 
 
 def _not_finite(batch: Batch, field: str) -> list[tuple[int, float]]:
@@ -106,9 +116,8 @@ def check_numbers(args: object, rollout_id: int, batch: Batch, rows: Collection[
         f"numbers; check the {source}"
     )
     if not harmful:
-        logger.warning(
-            "%d samples of this rollout get no gradient, because %s.", len({bad.row for bad in found}), problem
-        )
+        what = "%d samples" if first.field == "rewards" else "Some tokens of %d samples"
+        logger.warning(f"{what} of this rollout get no gradient, because %s.", len({bad.row for bad in found}), problem)
     elif option(args, "check_for_nan_in_loss_and_grad") is False:
         logger.warning("The framework will skip a step of this rollout, because %s.", problem)
     else:

@@ -11,6 +11,7 @@ from trainer_hooks.frameworks.loss_inputs import BAD_NUMBERS, BadSample, check_n
 from trainer_hooks.frameworks.restart.losses import failure_of, fatal_loss, loses_trainers
 from trainer_hooks.frameworks.restart.policy import Progress, decide
 from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.settings import SETTINGS
 
 NAN = math.nan
 LOGPROBS = [[-1.0], [-0.5, NAN], [], [-2.0]]
@@ -68,6 +69,12 @@ def test_a_value_that_cannot_reach_the_gradient_passes(columns, options, caplog)
 def test_a_run_that_the_framework_alone_would_continue_only_names_the_sample(options, caplog):
     assert error_of(dict(rewards=[0, NAN, 0, 0]), **options) is None
     assert "sample 7.1 (Sample.index 21) has nan in `rewards`" in caplog.text
+
+
+@pytest.mark.parametrize(("wrapped", "is_checked"), [("slime.loss.vanilla_tis_function", True), ("own.tis", False)])
+def test_the_tis_function_that_rollouts_ahead_wrap_decides(wrapped, is_checked):
+    options = {"custom_tis_function_path": "ours", SETTINGS: {"given_tis_function_path": wrapped}}
+    assert bool(error_of(dict(rollout_log_probs=LOGPROBS), use_tis=True, **options)) == is_checked
 
 
 @pytest.mark.parametrize("option", ["use_critic", "normalize_advantages", "use_tis"])

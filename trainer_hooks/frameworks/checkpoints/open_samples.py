@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 
 from megatron_rollout.runtime.directories import replacing
@@ -22,6 +21,7 @@ from trainer_hooks.events.formats import OPEN_SAMPLES_FORMAT, check_format
 from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.checkpoints.directories import OPEN_SAMPLES_FILES, open_samples_file
 from trainer_hooks.frameworks.checkpoints.retention import delete_unused_open_samples
+from trainer_hooks.frameworks.loss_inputs import have_bad_numbers
 from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings, load_function, option
 from trainer_hooks.migrations.open_samples import migrate_open_samples
@@ -159,10 +159,9 @@ class KeepsOpenSamples:
         if flags := self.rollouts.changes(rollouts):
             fitting = () if {"--prompt-data", "--n-samples-per-prompt"} & set(flags) else groups.values()
             return self._draw_again(state, f"of changes to {', '.join(flags)}", fitting)
-        samples = flattened([*groups.values(), *rollouts["groups"], *passed.values()])
-        if any(_has_bad_reward(self._options, sample) for sample in samples):
+        if have_bad_numbers(self._options, list(flattened([*groups.values(), *rollouts["groups"], *passed.values()]))):
             # The run may have restarted to generate this sample again.
-            return self._draw_again(state, "one has a reward that is not finite", groups.values())
+            return self._draw_again(state, "one has a number that is not finite", groups.values())
         self.rollouts.restore(rollouts)
         self.passed_groups = passed
         is_open = {group[0].index for rollout in self.rollouts.groups for group in rollout}
@@ -199,12 +198,6 @@ class KeepsOpenSamples:
         groups = (self._base.get_samples(1)[0] for _ in range(first, max(closed, default=-1) + 1))
         if waiting := [group for group in groups if group[0].group_index in spans]:
             self._base.add_samples(waiting)
-
-
-def _has_bad_reward(args: Namespace, sample: Any) -> bool:
-    """Return whether a sample has been given a reward that is not finite in float32."""
-    reward = sample.reward.get(option(args, "reward_key")) if isinstance(sample.reward, dict) else sample.reward
-    return isinstance(reward, float | np.floating | torch.Tensor) and not torch.as_tensor(reward).isfinite().all()
 
 
 def _pickled(value: object) -> tuple[bytes, list[pickle.PickleBuffer]]:
