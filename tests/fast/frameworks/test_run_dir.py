@@ -1,5 +1,6 @@
 """What --run-dir makes of a script's command line, which features it turns on, and what the plan says."""
 
+import shutil
 import sys
 import time
 from argparse import Namespace
@@ -62,6 +63,7 @@ def last(flag):
         ("--ref-load base --load old --save old --save run/checkpoints", "old", False),
         ("--ref-load base --load old --save old --load run/checkpoints --save run/checkpoints", None, False),
         ("--ref-load base --load sft --save new --load run/checkpoints --save run/checkpoints", "sft", False),
+        ("--ref-load base --load sft --save old --load old --save run/checkpoints", "old", False),
         ("--ref-load base --load sft --load=", None, False),
     ],
 )
@@ -132,6 +134,22 @@ def test_a_critic_does_not_save_or_resume_where_the_script_says(expand, load, ke
         (copied,) = yaml.safe_load(Path(last("--megatron-config-path")).read_text())["megatron"]
         assert copied["overrides"] == {"lr": 1} | ({"load": kept} if kept else {})
         assert Path("run").exists() == (not more)
+
+
+@pytest.mark.parametrize(
+    ("added", "kept"), [("", None), ("--save run/checkpoints", "critic"), ("--load other", None)], ids=repr
+)
+def test_the_scripts_trained_critic_stays_with_its_actor(expand, added, kept):
+    for name in ("critic", "other"):
+        shutil.copytree("old", name)
+    script = "--ref-load base --load old --save old"
+    expand(f"{script} --critic-load critic --critic-save critic {added}")
+    assert last("--critic-load") == kept
+    role = {"role": "critic", "overrides": {"load": "critic", "save": "critic"}}
+    Path("roles.yaml").write_text(yaml.safe_dump({"megatron": [role]}))
+    expand(f"{script} --megatron-config-path roles.yaml {added}")
+    (copied,) = yaml.safe_load(Path(last("--megatron-config-path")).read_text())["megatron"]
+    assert copied["overrides"].get("load") == kept
 
 
 def defaults_of(monkeypatch, framework="slime", unread=((), ()), **given):

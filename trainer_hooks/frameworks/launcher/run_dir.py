@@ -91,10 +91,12 @@ def _expand_run_dir(given: argparse.Namespace) -> Path | None:
         passed_over = path_of(load, rollout)
         _refuse_selection(given, load, checkpoints)
     words += [word for path in (*loads, checkpoints) for word in ("--load", path)] + ["--save", checkpoints]
-    if given.critic_load and not _resumes(given.critic_load[-1], given.critic_save[-1:]):
+    # An actor that begins with the script's own checkpoints needs the critic that was trained with them.
+    keeps_critic = any(_is_among(path, given.save) and tracked(path) is not None for path in loads[-1:])
+    if given.critic_load and (keeps_critic or not _resumes(given.critic_load[-1], given.critic_save[-1:])):
         words += ["--critic-load", given.critic_load[-1]]
     if any(given.megatron_config_path[-1:]):
-        words += ["--megatron-config-path", _without_paths(given, directory, has_model)]
+        words += ["--megatron-config-path", _without_paths(given, directory, has_model, keeps_critic)]
     words += [] if output_dir else ["--output-dir", directory]
     words += [] if given.num_trainer_cells or _asks_miles_for_cells(words) else [CELLS, "1"]
     sys.argv[1:] = words
@@ -125,7 +127,7 @@ def _refuse_selection(given: argparse.Namespace, load: str, checkpoints: str) ->
             raise ConfigError([f"{problem}. Leave it out, or add --save {checkpoints} to begin the run from them"])
 
 
-def _without_paths(given: argparse.Namespace, directory: str, has_model: bool) -> str:
+def _without_paths(given: argparse.Namespace, directory: str, has_model: bool, keeps_critic: bool) -> str:
     """Return slime's file of the roles' options, or a copy in which they save and resume as the command line says."""
     path = given.megatron_config_path[-1]
     if not os.path.isfile(path):
@@ -137,7 +139,8 @@ def _without_paths(given: argparse.Namespace, directory: str, has_model: bool) -
     for role, options in file.overrides:
         has_saved = tracked(checkpoints if role == "actor" else critic_directory(checkpoints)) is not None
         load = options.get("load") or ""
-        if (has_saved and not given.scratch_dir) or (_resumes(load, saves) and (has_model or role == "critic")):
+        begins_anew = not keeps_critic if role == "critic" else has_model
+        if (has_saved and not given.scratch_dir) or (begins_anew and _resumes(load, saves)):
             options.pop("load", None)
     if given.scratch_dir or "--dry-run" in sys.argv:
         directory = temporary_directory()
