@@ -41,7 +41,7 @@ def test_rolling_back_and_moving_to_the_framework_alone_and_back(launch, tmp_pat
 
     launch(7, output="")
     _, output = launch(8, fails=True)
-    assert "belongs to another run" in output and choices(f"{tmp_path}/save") in output
+    assert "belongs to another run" in output and choices(None, f"{tmp_path}/save") in output
     assert launch(8, output="b", save="new")[0] == [6]
     assert (tracked(tmp_path / "save"), tracked(tmp_path / "new")) == (6, 7)
 

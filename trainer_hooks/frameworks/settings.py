@@ -25,6 +25,11 @@ def option(args: object, name: str) -> Any:
     return getattr(args, name, None)
 
 
+def output_option(args: object) -> str:
+    """Return the option with which the user has named the run's directory, and its value."""
+    return f"{'--run-dir' if option(args, 'run_dir') else '--output-dir'} {option(args, 'output_dir')}"
+
+
 def load_function(path: str) -> Any:
     """Import the function or class that an option names, as the framework in this process does.
 

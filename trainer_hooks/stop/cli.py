@@ -63,7 +63,7 @@ def stop(directory: Path, timeout_s: float) -> tuple[bool, str]:
     if is_accepted:
         return False, "The launch has died before it could log its end. Its last complete checkpoint remains."
     if now is not None and is_end(now):
-        return True, f"No launch is running in {directory}. {_describe(now)}"
+        return True, f"No launch is running in {directory}, unless one is still starting. {_describe(now)}"
     return False, f"No launch in {directory} has answered. It has died, or has not read its options yet."
 
 

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
 SHARD = "iter_0000003/__0_0.distcp"
 OF_CHECKPOINT = [SHARD, "iter_0000003/.metadata", "iter_0000003/common.pt"]
+MARK = "iter_0000003/metadata.json"
 OF_POSITION = ["rollout/global_dataset_state_dict_3.pt", "rollout/open_samples_3.pickle"]
 
 
@@ -68,7 +69,7 @@ def test_a_resume_names_the_cut_file_changes_nothing_and_goes_on_once_it_is_rest
     assert resume.prepare_resume(script.parse())
 
 
-@pytest.mark.parametrize("name", OF_CHECKPOINT)
+@pytest.mark.parametrize("name", [*OF_CHECKPOINT, MARK])
 def test_a_resume_names_a_purged_file(tmp_path, name):
     script = saved_run(tmp_path)
     (file := tmp_path / "save" / name).unlink()
@@ -76,13 +77,24 @@ def test_a_resume_names_a_purged_file(tmp_path, name):
         resume.prepare_resume(script.parse())
 
 
-def test_the_rollback_that_the_error_offers_works(tmp_path):
+@pytest.mark.parametrize(("damage", "name"), [(cut, SHARD), (os.unlink, MARK)])
+def test_the_rollback_that_the_error_offers_works(tmp_path, damage, name):
     script = saved_run(tmp_path)
-    cut(tmp_path / "save" / SHARD)
+    damage(tmp_path / "save" / name)
     with pytest.raises(ConfigError, match=f"add --ckpt-step 1. To continue .* pass --load {tmp_path}/save with"):
         script.run_in_cells(1)
     script.run_in_cells(0, "--ckpt-step 1")
     assert script.trainers["actor"].weights == weights_in(tmp_path / "save", 1)
+
+
+def test_a_run_with_a_run_dir_is_not_told_to_pass_another_save(tmp_path):
+    """The option would drop it, and the new run's --ckpt-step would roll this one back."""
+    args = saved_run(tmp_path).parse()
+    args.run_dir = args.output_dir
+    cut(tmp_path / "save" / SHARD)
+    with pytest.raises(ConfigError, match=f"pass --load {tmp_path}/save with a new --run-dir, and") as refusal:
+        resume.prepare_resume(args)
+    assert "--save" not in str(refusal.value) and "--output-dir" not in str(refusal.value)
 
 
 def test_the_critics_checkpoint_is_checked_too(tmp_path):
@@ -92,7 +104,7 @@ def test_the_critics_checkpoint_is_checked_too(tmp_path):
         resume.prepare_resume(script.parse())
 
 
-@pytest.mark.parametrize("name", [SHARD, "iter_0000003/metadata.json", OF_POSITION[0]])
+@pytest.mark.parametrize("name", [SHARD, MARK, OF_POSITION[0]])
 def test_a_launch_without_cells_is_checked_too(tmp_path, name):
     script = saved_run(tmp_path)
     script.options["save"] = f"{tmp_path}/next"

@@ -66,7 +66,7 @@ def test_a_refusal_is_one_line_with_the_two_choices_and_changes_no_file(run, tmp
     with pytest.raises(ConfigError) as refused:
         run.launch(1, options=options.format(other=tmp_path / "other"))
     (line,) = refused.value.problems
-    assert reason in line and line.endswith(choices(str(run.save))) and "\n" not in line
+    assert reason in line and line.endswith(choices(None, str(run.save))) and "\n" not in line
     assert files(tmp_path) == before and run.launch(1) == 4
 
 
@@ -75,7 +75,7 @@ def test_both_choices_work_after_the_framework_alone_has_continued_and_destroy_n
     before = files(run.save)
     with pytest.raises(ConfigError) as refused:
         run.launch(1)
-    assert refused.value.problems[0].endswith(choices(str(run.save)))
+    assert refused.value.problems[0].endswith(choices(None, str(run.save)))
     for name, options, first in (
         ("b", f"--load {run.save}", 7),
         ("c", f"--load {run.save} --ckpt-step 3", 4),

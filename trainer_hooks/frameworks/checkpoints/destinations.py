@@ -22,6 +22,7 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
+from trainer_hooks.frameworks.checkpoints.refusals import new_directories
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.settings import option
 
@@ -63,7 +64,8 @@ def lock_saves(roles: Mapping[str, Namespace]) -> None:
             _locks[directory] = lock(directory)
         except BlockingIOError:
             problem = f"--save {directory} is in use by a run that is still active"
-            raise ConfigError([f"{problem}. Stop that run, or pass a new --save."]) from None
+            remedy = f"Stop that run, or pass {new_directories(roles['actor'], of_log=False)}"
+            raise ConfigError([f"{problem}. {remedy}."]) from None
         except OSError:  # Without cells, only the trainer's nodes need to have that storage.
             continue
 
@@ -114,8 +116,8 @@ def _explain_checkpoints(role: str, args: Namespace, actor: Namespace) -> str:
     if finish_times(args.save) and not directories.tracker_of(args.save).exists():
         option_to_load += f", and restore {directories.tracker_of(args.save)}"
     return (
-        f"{name} {args.save} has the checkpoints of another run, which this launch would overwrite. Pass a new --save, "
-        f"or delete them. To continue from them, pass {option_to_load}."
+        f"{name} {args.save} has the checkpoints of another run, which this launch would overwrite. Pass "
+        f"{new_directories(args, of_log=False)}, or delete them. To continue from them, pass {option_to_load}."
     )
 
 

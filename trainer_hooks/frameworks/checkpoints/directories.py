@@ -187,12 +187,18 @@ def is_complete(directory: str, rollout: int) -> bool:
         return False
 
 
+def is_unmarked(directory: str, rollout: int) -> bool:
+    """Return whether a distributed checkpoint has shards, but lacks the file that marks it as complete."""
+    path = path_of(directory, rollout)
+    return any(path.glob("*.distcp")) and not (path / MARK).exists()
+
+
 def is_torn(directory: str, rollout: int) -> bool:
     """Return whether a save stopped in the middle of a distributed checkpoint, or of overwriting one."""
     path = path_of(directory, rollout)
-    shards = [shard.stat() for shard in path.glob("*.distcp")]
     if not (path / MARK).exists():
-        return bool(shards)
+        return is_unmarked(directory, rollout)
+    shards = [shard.stat() for shard in path.glob("*.distcp")]
     finished = (path / MARK).stat().st_mtime
     return any(shard.st_size == 0 and shard.st_mtime > finished for shard in shards)
 

@@ -91,10 +91,10 @@ class History(LogReplay):
                     return rollout, directory
         return None
 
-    def missing_after(self, rollout: int, roles: Mapping[str, Namespace]) -> list[Path]:
-        """Return the folder of each role's latest logged checkpoint, if it is later than `rollout` and cannot be loaded."""
+    def missing_after(self, rollout: int, roles: Mapping[str, Namespace]) -> list[tuple[int, str]]:
+        """Return each role's latest logged checkpoint and its --save, if it is later than `rollout` and cannot be loaded."""
         return [
-            directories.path_of(directory, latest)
+            (latest, directory)
             for role in roles
             for latest, directory in self.completed[role][-1:]
             if latest > rollout and latest not in self.checkpoints(role, roles)

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
+from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, path_of, tracked
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.refusals import remedy_for
 from trainer_hooks.frameworks.settings import Settings, option
@@ -112,7 +112,7 @@ def wanted_rollout(
     if rollout < latest:
         message = "--ckpt-step %d rolls the run back from rollout %d. It will overwrite its later checkpoints."
         logger.warning(message, rollout, latest)
-    elif missing := history.missing_after(rollout, roles):
+    elif missing := [path_of(directory, latest) for latest, directory in history.missing_after(rollout, roles)]:
         logger.warning(
             "The run has saved %s, but cannot find it or the tracker file hides it. So it returns to rollout %d, and "
             "will overwrite its later checkpoints.", " and ".join(map(str, missing)), rollout,

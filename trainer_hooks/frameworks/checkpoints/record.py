@@ -143,7 +143,7 @@ def _damage(what: str, args: Namespace) -> CheckpointDamaged:
     """Return the error for a loaded checkpoint whose checksum differs from the saved one."""
     return CheckpointDamaged(
         f"rank {dist.get_rank()} has loaded {what} from {args.load} than were saved there. Restore that checkpoint, or "
-        f"use an earlier one. {choices(args.load)}"
+        f"use an earlier one. {choices(args, args.load)}"
     )
 
 

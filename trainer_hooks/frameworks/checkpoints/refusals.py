@@ -11,23 +11,29 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.settings import option
 
 
-def choices(*directories: str | None) -> str:
+def new_directories(args: Namespace, *, of_log: bool = True) -> str:
+    """Return the options that give a new run its directories. --run-dir replaces --save, so it alone can do that."""
+    if option(args, "run_dir"):
+        return "a new --run-dir"
+    return "a new --output-dir and a new --save" if of_log else "a new --save"
+
+
+def choices(args: Namespace, *directories: str | None) -> str:
     """Return the remedy for a "cannot be resumed" error: continue in a new run, or start over.
 
     It offers the first of `directories` that has checkpoints as --load. Neither choice writes there.
     """
-    load = next(filter(holds_checkpoints, directories), "DIRECTORY")
+    load, new = next(filter(holds_checkpoints, directories), "DIRECTORY"), new_directories(args)
     return (
-        f"To continue from a checkpoint, pass --load {load} with a new --output-dir and a new --save, "
-        "and --ckpt-step N unless it is the latest. To start over, pass a new --output-dir and a new --save, and --load "
-        "the initial model."
+        f"To continue from a checkpoint, pass --load {load} with {new}, and --ckpt-step N unless it is the latest. "
+        f"To start over, pass {new}, and --load the initial model."
     )
 
 
 def remedy_for(history: History, args: Namespace, step: int | None = None) -> str:
     """Return the remedy text of `choices` for a run. It offers where the actor has saved `step`, or has saved last."""
     of_step = [directory for rollout, directory in history.completed["actor"] if rollout == step]
-    return choices(*of_step, history.last_directory("actor", option(args, "save")), option(args, "save"))
+    return choices(args, *of_step, history.last_directory("actor", option(args, "save")), option(args, "save"))
 
 
 def explain_damage(history: History, args: Namespace, rollout: int, damaged: Sequence[str]) -> str:
@@ -38,15 +44,19 @@ def explain_damage(history: History, args: Namespace, rollout: int, damaged: Seq
     if earlier := [point for point in points if point < rollout]:
         remedy += f" To roll this run back instead, add --ckpt-step {max(earlier)}."
     directory = history.last_directory("actor", option(args, "load"))
-    return f"The checkpoint of rollout {rollout} cannot be loaded: {damaged[0]}{more}. {remedy} {choices(directory)}"
+    problem = f"The checkpoint of rollout {rollout} cannot be loaded: {damaged[0]}{more}"
+    return f"{problem}. {remedy} {choices(args, directory)}"
 
 
 def explain_undone_rollback(args: Namespace, rollout: int, directory: str) -> str:
     """Return that the latest checkpoint in `directory` was rolled back, and how to go on from either state."""
+    flag, keep = "--output-dir", "pass another --save"
+    if option(args, "run_dir"):
+        flag, keep = "--run-dir", "do the same with the rollback's --ckpt-step"
     return (
         f"The latest checkpoint in --save {directory}, of rollout {rollout}, is one that the run has rolled back, and a "
         f"resume would overwrite it. To continue from it, pass --load {options_by_role(args)['actor'].save} with a new "
-        "--output-dir and without --ckpt-step. To keep the rollback, pass another --save."
+        f"{flag} and without --ckpt-step. To keep the rollback, {keep}."
     )
 
 

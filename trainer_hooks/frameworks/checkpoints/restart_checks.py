@@ -16,7 +16,7 @@ from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.settings import option, output_option
 
 _WEIGHT_FILES = ("*.safetensors", "*.bin", "*.distcp", "mp_rank_*/*.pt")
 
@@ -26,7 +26,7 @@ def note_missing_log(args: Namespace, path: Path) -> None:
     if RestartState.current().is_restart:
         raise ConfigError(
             [
-                f"The run in --output-dir {args.output_dir} does not restart, because its event log {path} is gone. "
+                f"The run in {output_option(args)} does not restart, because its event log {path} is gone. "
                 "Check that storage, and then run the same command."
             ]
         )
@@ -40,7 +40,7 @@ def note_initial_weights(args: Namespace, roles: Mapping[str, Namespace]) -> Non
         loads = " and ".join(dict.fromkeys(str(option(role_args, "load")) for role_args in roles.values()))
         raise ConfigError(
             [
-                f"The run in --output-dir {args.output_dir} has failed before its first checkpoint. It does not start "
+                f"The run in {output_option(args)} has failed before its first checkpoint. It does not start "
                 f"over by itself, because {loads} holds other weights than those that it began with. To start over "
                 "from them, run the same command again."
             ]
@@ -51,11 +51,11 @@ def note_initial_weights(args: Namespace, roles: Mapping[str, Namespace]) -> Non
 def note_checkpoint(args: Namespace, roles: Mapping[str, Namespace], history: History, latest: int) -> None:
     """Record the `latest` checkpoint that a launch finds. Raise ConfigError if a restart would discard a later one."""
     state = RestartState.current()
-    missing = history.missing_after(latest, roles)
+    missing = [path_of(directory, rollout) for rollout, directory in history.missing_after(latest, roles)]
     if missing and state.is_restart and latest != state.allowed_rollback:
         raise ConfigError(
             [
-                f"The run in --output-dir {args.output_dir} does not restart by itself. It has saved "
+                f"The run in {output_option(args)} does not restart by itself. It has saved "
                 f"{' and '.join(map(str, missing))}, but cannot find it or {TRACKER} hides it. Restore both, and run the "
                 f"same command. Without that, the command returns to rollout {latest} and overwrites the later checkpoints."
             ]

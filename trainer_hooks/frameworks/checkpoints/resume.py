@@ -33,7 +33,7 @@ from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint,
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.same_model import check_model, describe_model
 from trainer_hooks.frameworks.restart_state import RestartState, options_digest
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings, option, output_option
 
 logger = logging.getLogger(__name__)
 
@@ -193,14 +193,14 @@ def _read_history(args: Namespace, *, locks: bool = True) -> History:
         with EventLog(path) as log:
             return History(log.recovered)
     except (LogInUse, LogCorrupt) as error:
-        problem = f"--output-dir {args.output_dir} cannot be resumed: {error}"
-        raise ConfigError([f"{problem}. {choices(option(args, 'save'))}"]) from None
+        problem = f"{output_option(args)} cannot be resumed: {error}"
+        raise ConfigError([f"{problem}. {choices(args, option(args, 'save'))}"]) from None
 
 
 def _continue_log(args: Namespace, history: History) -> Start:
     """Return the checkpoint from which the run in `history` goes on, or how it starts over. Raises ConfigError."""
     roles = options_by_role(args)
-    prefix = f"--output-dir {args.output_dir} cannot be resumed"
+    prefix = f"{output_option(args)} cannot be resumed"
     remedy = remedy_for(history, args)
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
@@ -217,6 +217,10 @@ def _continue_log(args: Namespace, history: History) -> Start:
             raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
         return _choose_start_over(args, roles, history)
     note_checkpoint(args, roles, history, max(points))
+    for latest, directory in () if rolls_back else history.missing_after(max(points), roles):
+        if directories.is_unmarked(directory, latest):  # A copy brings that file last.
+            missing = f"{directories.path_of(directory, latest) / directories.MARK} is missing"
+            raise ConfigError([explain_damage(history, args, latest, [missing])])
     try:
         rollout = load_options.wanted_rollout(args, roles, history, points)
     except load_options.ConflictingOption as error:
@@ -251,9 +255,9 @@ def _choose_start_over(args: Namespace, roles: Mapping[str, Namespace], history:
 
 
 def _start_over(args: Namespace, start: Start, history: History) -> None:
-    message = "--output-dir %s cannot be resumed, so the run starts over%s. %s"
+    message = "%s cannot be resumed, so the run starts over%s. %s"
     logger.warning(
-        message, args.output_dir, "" if start.keeps_log else " in a new event log", explain_loss(history, args)
+        message, output_option(args), "" if start.keeps_log else " in a new event log", explain_loss(history, args)
     )
     if start.keeps_log:
         _use_selection(args, start.roles)

@@ -12,7 +12,7 @@ from megatron_rollout.model.config_summary import changed_settings, summarize_co
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_same_directory, path_of, tracker_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
-from trainer_hooks.frameworks.checkpoints.refusals import choices
+from trainer_hooks.frameworks.checkpoints.refusals import choices, new_directories
 from trainer_hooks.frameworks.checkpoints.roles import paired_checkpoints
 from trainer_hooks.frameworks.settings import Settings, option
 
@@ -55,7 +55,7 @@ def check_model(roles: Mapping[str, Namespace], *, resumes: bool) -> None:
         if changes := changed_settings(_saved_model(role, args.load, rollout), model):
             problem = f"{path_of(args.load, rollout)} was trained with {', '.join(changes)}"
             remedy = "To resume it, use its model and options. A run with other settings needs its own directories"
-            raise ConfigError([f"{problem}. {remedy}. {choices(roles['actor'].load)}"])
+            raise ConfigError([f"{problem}. {remedy}. {choices(args, roles['actor'].load)}"])
     if "critic" in roles:
         _check_pair(roles["actor"], roles["critic"])
 
@@ -78,7 +78,7 @@ def _check_pair(actor: Namespace, critic: Namespace) -> None:
         raise ConfigError(
             [
                 f"{path_of(actor.load, rollout)} holds a critic, and not the actor. slime alone and earlier releases let "
-                "the critic overwrite the actor's checkpoints. Begin a new run, with a new --output-dir and a new --save, "
+                f"the critic overwrite the actor's checkpoints. Begin a new run, with {new_directories(actor)}, "
                 "from the initial model or from a converted export of --save-hf."
             ]
         )

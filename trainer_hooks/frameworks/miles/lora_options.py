@@ -139,9 +139,9 @@ def _checkpoint_problems(args: Namespace) -> Iterator[str]:
     try:
         saved = adapters.read_manifest(checkpoint)["layout"]
     except (OSError, ValueError) as error:
-        yield f"{checkpoint} cannot be loaded ({error}); restore it, or use an earlier one. {choices(args.load)}"
+        yield f"{checkpoint} cannot be loaded ({error}); restore it, or use an earlier one. {choices(args, args.load)}"
         return
     current = adapters.layout_of(args, args.actor_num_nodes * args.actor_num_gpus_per_node // args.num_trainer_cells)
     if changed := [f"{name} {saved[name]}, not {current[name]}" for name in saved if saved[name] != current[name]]:
         trained = f"the adapter in {checkpoint} was trained with {'; '.join(changed)}"
-        yield f"{trained}; resume with the same. {choices(args.load)}"
+        yield f"{trained}; resume with the same. {choices(args, args.load)}"

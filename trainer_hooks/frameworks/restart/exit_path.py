@@ -112,8 +112,10 @@ def _note_full_disk(args: Namespace, error: BaseException) -> None:
     """Add a note to `error` if the disk of a --save directory is full, because torch reports only a stream error."""
     directories = [option(role_args, "save") for role_args in (args, *options_by_role(args).values())]
     if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
-        elsewhere = "move --run-dir to" if option(args, "run_dir") else "pass a --save on"
+        elsewhere, more = "pass a --save on", f" with --output-dir {args.output_dir}"
+        if option(args, "run_dir"):
+            elsewhere, more = "move --run-dir to", ""
         error.add_note(
             f"error: The disk of --save {full} is full. Free space there, or {elsewhere} another disk. The same "
-            f"command with --output-dir {args.output_dir} then resumes from the last complete checkpoint."
+            f"command{more} then resumes from the last complete checkpoint."
         )
