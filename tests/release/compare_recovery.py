@@ -8,7 +8,7 @@ the storage has failed, the data is bad for good, or too few nodes are free of f
 The command fails if, in any schedule, this checkout:
 
 - crashes, or breaks a rule of simulate.py for weights, checkpoints, kills or exclusions, whatever the baseline does,
-- ends needlessly, while the baseline goes on, or
+- ends needlessly, while the baseline goes on training, or
 - trains over 10 % fewer rollouts than the baseline, and more than one fewer.
 
 It lists those schedules, and counts the ended runs by their cause.
@@ -125,8 +125,9 @@ def compare(candidate: Sequence[Result], baseline: Sequence[Result]) -> dict[str
         has_far_fewer = new["rollouts"] < LEAST_FRACTION * old["rollouts"]
         if has_far_fewer:
             far_fewer[str(new["seed"])] = [new["rollouts"], old["rollouts"]]
+        baseline_goes_on = old["rollouts"] and not old["ending"]  # A start that hangs for good has no ending either.
         # One rollout more or less can depend on a few seconds at the end of the watched time.
-        if (has_far_fewer and old["rollouts"] - new["rollouts"] > 1) or (new["ends_needlessly"] and not old["ending"]):
+        if (has_far_fewer and old["rollouts"] - new["rollouts"] > 1) or (new["ends_needlessly"] and baseline_goes_on):
             regressions.append(new["seed"])
     return {
         "more_rollouts_than": sum(new["rollouts"] > old["rollouts"] for new, old in pairs),

@@ -41,12 +41,12 @@ def test_ends_are_counted_by_cause_and_new_ones_are_listed():
 
 
 def test_an_end_is_a_regression_only_if_it_is_needless_and_the_baseline_goes_on():
-    new, old = results(0, 0, 0), results(0, 0, 0)
+    new, old = results(0, 0, 0, 0), results(1, 1, 1, 0)  # The baseline's last run hangs in its start.
     for result in (*new, old[1]):
         result["ending"] = "after 2 h"
-    new[0]["ends_needlessly"] = new[1]["ends_needlessly"] = True
+    new[0]["ends_needlessly"] = new[1]["ends_needlessly"] = new[3]["ends_needlessly"] = True
     summary = compare_recovery.summarize(new, {"v1": old})
-    assert (summary["regressions_from_v1"], summary["needless_ends"]) == ([0], 2) and compare_recovery.has_failed(
+    assert (summary["regressions_from_v1"], summary["needless_ends"]) == ([0], 3) and compare_recovery.has_failed(
         summary
     )
     assert not compare_recovery.has_failed(compare_recovery.summarize(new[1:], {"v1": old[1:]}))
