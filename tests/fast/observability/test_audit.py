@@ -350,7 +350,7 @@ def edit_line(lines: list[bytes]) -> list[bytes]:
 def reseal_line(lines: list[bytes]) -> list[bytes]:
     """Edit a line and fix its checksum, which breaks the chain at the next line."""
     event = json.loads(lines[6])
-    previous = json.loads(lines[5])["sum"]
+    previous = json.loads(lines[5])["sum"].encode()
     stamp, seq, kind = event.pop("time"), event.pop("seq"), event.pop("kind")
     event.pop("sum")
     sealed, _ = _encode(Event(seq, stamp + 1, kind, event), previous)
