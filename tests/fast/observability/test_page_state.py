@@ -26,7 +26,7 @@ def cell_states(browser):
 @pytest.fixture
 def live(tmp_path):
     """A run that has trained five rollouts, and goes on."""
-    with WrittenRun(tmp_path, time.time() - 55) as run:
+    with WrittenRun(tmp_path, time.time() - 57) as run:  # Its last event must lie in the past.
         run.start().rollouts(5)
         run.beat()
         yield run
