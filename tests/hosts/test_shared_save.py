@@ -96,7 +96,8 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
         pytest.param("41f1f28b", [0, 1, 2, 4, 5], id="41f1f28b", marks=pytest.mark.slow),
         pytest.param("d0b159b0", [], id="d0b159b0", marks=pytest.mark.slow),
         pytest.param("50edc53b", [], id="50edc53b", marks=pytest.mark.slow),
-        pytest.param("627eff00", [], id="627eff00"),
+        pytest.param("627eff00", [], id="627eff00", marks=pytest.mark.slow),
+        pytest.param("51cce94c", [], id="51cce94c"),
     ],
 )
 def test_a_run_with_dataset_positions_resumes_and_saves_for_recovery(tmp_path, release, marked):

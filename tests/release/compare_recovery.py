@@ -37,8 +37,8 @@ ROOT = Path(__file__).parents[2]
 SIMULATION = Path("tests/fast/support/simulation")
 sys.path.insert(0, str(ROOT / SIMULATION.parent))
 
-#: The commit of 0.6.0. A clone may lack the tags.
-LAST_RELEASE = "627eff00"
+#: The commit of 0.7.0. A clone may lack the tags.
+LAST_RELEASE = "51cce94c"
 #: The directories whose code decides a schedule's result.
 PACKAGES = "trainer_hooks", "plugins"
 SOURCES = *PACKAGES, str(SIMULATION)

@@ -12,5 +12,3 @@ with `recovery_rules` and `stall_rules`.
 `gains` a failure an hour.
 `user_plans` draws schedules with users' times, which `user_runs` runs without an operator, to compare two releases.
 """
-
-from simulation import last_release as last_release

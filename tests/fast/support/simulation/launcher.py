@@ -2,20 +2,15 @@
 
 from argparse import Namespace
 
-from simulation.last_release import IS_LAST_RELEASE
-from trainer_hooks.frameworks import restart_state
+from trainer_hooks.frameworks import loss_inputs, restart_state
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.driver import cell_group, run
 from trainer_hooks.frameworks.driver.growth import MoreGpus
-from trainer_hooks.frameworks.restart import failed_nodes, relaunch
+from trainer_hooks.frameworks.restart import failed_nodes, relaunch, start_clock
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
-
-if not IS_LAST_RELEASE:
-    from trainer_hooks.frameworks import loss_inputs
-    from trainer_hooks.frameworks.restart import start_clock
 
 ENVIRONMENT_READERS = (restart_state,)
 
@@ -28,22 +23,18 @@ def forget_process():
     run.Run.current = None
     resume._resumed.clear()
     cell_group.live_groups.clear()
-    if not IS_LAST_RELEASE:
-        start_clock.start_clock.reset()
+    start_clock.start_clock.reset()
 
 
 def reserve_gpus(args, gpus, create, end_launch):
     """Return the framework's placement group, which `create` requests. `end_launch` gets the error of a hung start."""
     group = failed_nodes.place_beside(failed_nodes.suspects_of(args), gpus, create)
-    if not IS_LAST_RELEASE:
-        start_clock.start_clock.watch(group, args.cell_start_timeout, end_launch)
+    start_clock.start_clock.watch(group, args.cell_start_timeout, end_launch)
     return group
 
 
 def stored(batch):
     """Return a batch as the rollout manager hands it to the driver."""
-    if IS_LAST_RELEASE:
-        return batch
     return batch | {loss_inputs.BAD_NUMBERS: loss_inputs.find_bad_numbers(Namespace(loss_type="policy_loss"), batch)}
 
 

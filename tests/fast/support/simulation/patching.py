@@ -135,8 +135,7 @@ def simulated(verbose=False):
         replace(engine_guard, _POLL_S=2.0, abort_group=lambda group: None)
         replace(pool, _POLL_S=5.0)
         replace(supervisor, _COPY_S=100.0)
-        if not launcher.IS_LAST_RELEASE:
-            replace(launcher.start_clock, _POLL_S=10.0, _stacks=lambda: "")
+        replace(launcher.start_clock, _POLL_S=10.0, _stacks=lambda: "")
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):
             replace(logging.getLogger(module), exception=_watcher_failed)
         stack.callback(launcher.forget_process)
