@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import argparse
 import math
-from typing import Any
+import os
+from typing import Any, NamedTuple
 
 from megatron_rollout.config.engine import ENGINE_FLAGS
 from megatron_rollout.config.flags import EntryPoint, Number, count, natural, option_group, positive
@@ -31,6 +32,31 @@ OPTIMIZER_OPTIONS = (
 amount = Number(float, "a finite number >= 0", lambda x: math.isfinite(x) and x >= 0)
 fraction = Number(float, "in [0, 1]", lambda x: 0 <= x <= 1)
 port = Number(int, "in [0, 65535]", lambda n: 0 <= n < 2**16)
+
+
+class RunPoint(NamedTuple):
+    """A run's absolute directory, and the last rollout of one of its checkpoints, or None for the newest."""
+
+    directory: str
+    rollout: int | None = None
+
+    def __str__(self) -> str:
+        return self.directory if self.rollout is None else f"{self.directory}:{self.rollout}"
+
+
+def run_point(text: str) -> RunPoint:
+    """Parse `RUN[:N]` as an argparse type. A directory whose own name ends like `:N`, such as a time, is taken whole.
+
+    RUN need not exist, because a run that has its own checkpoint no longer needs the one from which it began.
+    """
+    directory, colon, number = text.rpartition(":")
+    if not colon or os.path.isdir(text) or not (number.isdecimal() or os.path.isdir(directory)):
+        directory, number = text, ""
+    elif not number.isdecimal():
+        raise argparse.ArgumentTypeError(f"N in RUN:N must be the number of a rollout, got {number!r}")
+    if not directory:
+        raise argparse.ArgumentTypeError(f"RUN[:N] must name a run's directory, got {text!r}")
+    return RunPoint(os.path.abspath(directory), int(number) if number else None)
 
 
 def out_of_range(parser: argparse.ArgumentParser, args: Any) -> list[str]:
