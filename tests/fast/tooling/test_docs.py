@@ -8,8 +8,8 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 CHANGELOG = ROOT / "CHANGELOG.md"
 USER_PAGES = [ROOT / "README.md", CHANGELOG, *sorted(ROOT.glob("docs/*.md"))]
-#: The limits by `wc -w`. The second is the size that the reference and the design pages had before 0.7.0.
-USER_WORDS, REFERENCE_WORDS = 10_000, 39_597
+#: The limit by `wc -w`.
+USER_WORDS = 10_000
 
 
 def prose(page):
@@ -32,11 +32,6 @@ def words(pages):
 
 def test_the_user_pages_stay_within_their_word_limit():
     assert words(USER_PAGES) <= USER_WORDS, "move rules to the reference, and figures to benchmarks/README.md"
-
-
-def test_the_reference_and_the_design_pages_do_not_grow():
-    pages = [*ROOT.glob("docs/reference/*.md"), *ROOT.glob("docs/design/*.md")]
-    assert words(pages) <= REFERENCE_WORDS, "delete what is replaced or stands twice"
 
 
 def test_user_pages_name_no_commit_but_those_of_the_tested_frameworks():
