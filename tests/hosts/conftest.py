@@ -12,23 +12,16 @@ from typing import Any
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE / "support"))
 
-from environment import use_testbed, use_transformer_engine  # noqa: E402
+from environment import RELEASE, RELEASES, use_testbed, use_transformer_engine  # noqa: E402
 
 use_testbed()
 
 import pytest  # noqa: E402
 
 from tests.chaos.testbed import no_gpu  # noqa: E402
-from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
 
-#: The tests without the mark `only` run for these.
-DEFAULT_TARGETS = ("slime", "miles-0.1")
-TARGETS = (*DEFAULT_TARGETS, "miles-stand-in", "resiliency")
-# The framework of this environment, as that mark names it. The head of Miles' pull request 2542 stands in for v0.1.1 and
-# later, because it has their worker manager and runs on the libraries of v0.1.0.
-HERE_IS = "slime" if no_gpu.FRAMEWORK == "slime" else "miles-0.1" if has_rollout_manager() else "miles-stand-in"
-# The optional parts of this environment, which that marker can name too.
-ALSO_HERE = ["resiliency"] if Path(sys.prefix, "resiliency").is_dir() else []
+#: What the mark `only` can name.
+TARGETS = ("slime", "miles", *RELEASES)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -43,9 +36,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--transformer-engine"):
         use_transformer_engine()
     config.addinivalue_line("markers", "transformer_engine: trains on Transformer Engine's layers")
-    config.addinivalue_line("markers", "every_release: also runs in the tested releases other than the tested commit")
+    config.addinivalue_line("markers", "contract: part of the suite that every tested release must pass")
     config.addinivalue_line("filterwarnings", "ignore")  # The frameworks warn about the missing GPUs.
-    config.addinivalue_line("markers", "only(*hosts): run for these; without this mark for slime and Miles v0.1.0")
+    config.addinivalue_line("markers", "only(*names): runs only for these frameworks, or releases of pins/releases.txt")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -53,11 +46,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         mark = item.get_closest_marker("only")
         if mark and not set(mark.args) <= set(TARGETS):  # The test would silently run nowhere.
             raise pytest.UsageError(f"{item.nodeid} is marked only{mark.args}; choose from {TARGETS}")
-        return mark.args if mark else DEFAULT_TARGETS
+        return mark.args if mark else TARGETS
 
     def is_selected(item: pytest.Item) -> bool:
         needs_it = item.get_closest_marker("transformer_engine") is not None
-        return bool({HERE_IS, *ALSO_HERE} & set(is_for(item))) and needs_it == config.getoption("--transformer-engine")
+        is_for_this = not {no_gpu.FRAMEWORK, RELEASE}.isdisjoint(is_for(item))
+        return is_for_this and needs_it == config.getoption("--transformer-engine")
 
     others = [item for item in items if not is_selected(item)]
     config.hook.pytest_deselected(items=others)

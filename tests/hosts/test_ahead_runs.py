@@ -98,7 +98,6 @@ def records(events):
     return {event["rollout_id"]: event["ahead"] for event in events if event.kind == "weight_versions"}
 
 
-@pytest.mark.every_release
 def test_batches_follow_the_rule_with_routing_replay(tmp_path):
     make_moe_job(tmp_path / "job", rollouts=0)
     options = "--num-rollout 3 --num-trainer-cells 1 --max-cell-restarts 0 --rollout-num-gpus 1"

@@ -15,7 +15,7 @@ from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(2 * LIMIT_S)]
 
 #: Without this, Miles' loss gives the samples of a NaN reward's group no advantage, and trains on.
 SPREADS_NAN = ["--normalize-advantages"] * (FRAMEWORK == "miles")
@@ -60,7 +60,7 @@ def test_a_nan_reward_is_named_and_its_rollout_is_generated_again_once(tmp_path,
 
 
 @pytest.mark.slow
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_miles_trains_on_after_a_nan_reward_as_it_does_alone(tmp_path):
     with started_run(tmp_path, ["nan-1-a"]) as run:
         run.finish()

@@ -11,7 +11,7 @@ from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.refusals import choices
 
-pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(5 * LIMIT_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles"), pytest.mark.timeout(5 * LIMIT_S)]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from trainer_hooks.report.run_report import run_page
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.only("slime", "miles-0.1"),
+    pytest.mark.only("slime", "miles"),
     pytest.mark.timeout(2 * LIMIT_S),
     pytest.mark.skipif(CHROMIUM is None, reason=MISSING),
 ]

@@ -13,7 +13,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.doctor.cli import run_probe
 
 
-@pytest.mark.every_release
+@pytest.mark.contract
 def test_a_tested_framework_passes():
     facts = run_probe(None, "framework", FRAMEWORK)
     assert [facts.get(name) for name in ("import", "rollouts", "cells", "true_on_policy")] == [""] * 4, facts

@@ -24,7 +24,7 @@ from test_true_on_policy import (
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
-pytestmark = [pytest.mark.timeout(LIMIT_S + 60), pytest.mark.transformer_engine, pytest.mark.only("slime", "miles-0.1")]
+pytestmark = [pytest.mark.timeout(LIMIT_S + 60), pytest.mark.transformer_engine, pytest.mark.only("slime", "miles")]
 
 
 @pytest.fixture(scope="module", autouse=True)

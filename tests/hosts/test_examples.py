@@ -15,7 +15,7 @@ from framework_modules import framework_module
 from trainer_hooks.frameworks.servers.router_fields import check_router
 
 pytestmark = pytest.mark.timeout(300)
-SLIME, MILES = "slime", "miles-0.1"
+SLIME, MILES = "slime", "miles-v0.1.0"
 RIGHT, WRONG, ABORTED = ("COMPLETED", 1), ("COMPLETED", 0), ("ABORTED", None)
 #: (case, frameworks, router, outcomes, tool calls). Miles' router serves those whose fields sglang-router drops.
 EXAMPLES = [

@@ -54,7 +54,7 @@ def test_a_trainer_rank_hangs_and_the_rollout_manager_stops(tmp_path):
     assert sum(event.kind == "manager_dead" for event in events) == 1
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_a_server_of_miles_computes_nan_and_another_hangs(tmp_path):
     nan, hung = server_deaths(survive(tmp_path, "server-nan server-hangs", 5))
     assert "finite" in nan["cause"] and "--watchdog-timeout" in hung["cause"]

@@ -19,7 +19,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 
-pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(3 * LIMIT_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles"), pytest.mark.timeout(3 * LIMIT_S)]
 ROLLOUTS = 8
 ASYNC = f"--num-rollout {ROLLOUTS} --async-save --use-persistent-ckpt-worker"
 
@@ -148,7 +148,7 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
     return [samples[:4], samples[4:8]]
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_the_same_command_resumes_although_its_script_draws_a_new_save(tmp_path):
     from trial_shell import CHECKOUT, shell
 

@@ -20,7 +20,7 @@ _HASTE = "from trainer_hooks.cells import recovery_deadline\nrecovery_deadline.S
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-0.1")
+@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_the_run_restarts_from_its_last_trained_rollout(tmp_path, monkeypatch):
     job, log, script = make_job(tmp_path / "job", rollouts=4), tmp_path / "log", tmp_path / "train.py"

@@ -10,7 +10,7 @@ from trainer_hooks.events.log import iter_events
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.contract
 def test_cells_survive_the_death_of_the_sending_cell_and_of_a_server(tmp_path):
     faults = "--inject-fault refit:SIGKILL:trainer:0@0 --inject-fault convert:SIGKILL:rollout:1@1"
     train(tmp_path, f"--num-trainer-cells 2 --use-fault-tolerance {faults} {PROTECTED}", 3)
@@ -19,14 +19,12 @@ def test_cells_survive_the_death_of_the_sending_cell_and_of_a_server(tmp_path):
     assert report.problems == [] and report.counts["cell_dead"] == 2
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_colocated_cells_survive_a_death_in_a_weight_update(tmp_path):
     train(tmp_path, "--num-trainer-cells 2 --colocate --inject-fault refit:SIGKILL:trainer:1@0", 3)
     assert audit(iter_events(tmp_path / "events/events.jsonl"), heals=1).problems == []
 
 
-@pytest.mark.only("slime", "miles-0.1")
-@pytest.mark.every_release
 def test_rollouts_with_a_token(tmp_path):
     train(tmp_path, f"--rollout-num-gpus 1 {PROTECTED}", 2)
     assert (tmp_path / "job/protected").exists()

@@ -175,7 +175,7 @@ def layer_runs(result, rollout):
     return result.rollouts[rollout]["layer_runs"]
 
 
-@pytest.mark.every_release
+@pytest.mark.contract
 def test_one_cell_trains_the_stock_options_to_the_bit_with_a_fraction_of_the_passes(job, stock, tmp_path):
     found, counts = in_cells(job, tmp_path, "")
     assert largest_difference(stock, found) == 0 and counts["samples skipped"] == SKIPPED

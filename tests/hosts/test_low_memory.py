@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.rank.low_memory import _columns
 from trainer_hooks.samples.zero_advantages import SKIP
 
-ALL = ("slime", "miles-0.1")
+ALL = ("slime", "miles")
 #: These run the reference, old-policy and training passes.
 THREE_PASSES = "--rollout-temperature 0.8 --entropy-coef 0.01 --use-kl-loss --kl-loss-coef 0.1 --use-rollout-entropy"
 #: These are two values of float32 away from 0.8.
@@ -117,7 +117,7 @@ def step_in_cells(job, output, options, actor=StepActor, **layout):
         pytest.param("--advantage-estimator ppo", "", id="critic", marks=pytest.mark.only("slime")),
     ],
 )
-@pytest.mark.every_release
+@pytest.mark.contract
 def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, tolerance, options, in_cells):
     options += " --rollout-temperature 0.8"
     expected = step_alone(jobs["plain"], options)

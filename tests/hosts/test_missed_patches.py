@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 import sglang_servers
 from framework_runs import LIMIT_S, PLAIN_PYTHON, PYTHON, running
-from miles_stand_in import write_stand_in
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
@@ -69,9 +68,8 @@ def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     assert "--rollout-backend megatron cannot run this" in line and "SGLang or another engine at http://" in line
 
 
-@pytest.mark.only("miles-stand-in")
+@pytest.mark.only("miles-v0.2.1")
 def test_another_engine_under_a_worker_manager(tmp_path):
-    write_stand_in(tmp_path)  # The launcher finds the package beside the script.
     (tmp_path / "sitecustomize.py").write_text(AS_SGLANG)
     (python := tmp_path / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {PLAIN_PYTHON} "$@"\n')
     os.chmod(python, 0o755)

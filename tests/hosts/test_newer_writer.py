@@ -4,11 +4,10 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.only("resiliency")
+pytestmark = pytest.mark.only("slime-main")
 
 
 def save_and_train(directory):
@@ -45,9 +44,8 @@ def save_and_train(directory):
 
 
 def test_a_save_holds_one_copy_of_the_host_tensors_and_training_does_not_change_it(tmp_path):
-    paths = os.pathsep.join([str(Path(sys.prefix, "resiliency")), os.environ["PYTHONPATH"]])
     command = [sys.executable, __file__, tmp_path]
-    done = subprocess.run(command, env=os.environ | {"PYTHONPATH": paths}, capture_output=True, text=True, timeout=600)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr[-3000:]
     found = json.loads(done.stdout.splitlines()[-1])
     assert found["is_right"] and 0.9 <= found["held"] <= 1.1, found

@@ -2,14 +2,14 @@
 
 import multiprocessing
 
-from conftest import HERE_IS
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 START = 17000
 
 
 def port_finder():
     """Return the method with which the framework asks one of our actors for a port."""
-    if HERE_IS == "slime":
+    if FRAMEWORK == "slime":
         from trainer_hooks.frameworks.slime.server import SlimeServerActor as Actor
     else:
         from trainer_hooks.frameworks.miles.servers import MilesServerActor as Actor

@@ -6,14 +6,15 @@ from pathlib import Path
 
 import names
 import pytest
-from conftest import HERE_IS
 from framework_modules import framework_module
 from framework_uses import option_uses
 from name_records import read_record
 
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.doctor.checks import OK, check_framework
 from trainer_hooks.doctor.cli import run_probe
 
+HERE_IS = names.TESTED[FRAMEWORK]
 PACKAGE = Path(framework_module("utils").__path__[0]).parent
 #: A function that only the train actor patches, and an option that only a rule reads.
 RENAMES = {"_send_to_colocated_engine": "_send_to_local_engine", "--prefill-num-servers": "--num-prefill-servers"}

@@ -6,10 +6,10 @@ import sys
 
 import scripts
 import torch
-from conftest import HERE_IS
 from framework_modules import framework_module
 
 from tests.chaos.testbed.job import options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.compare import cli
 from trainer_hooks.compare.planning import comparison_of
@@ -19,7 +19,7 @@ SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-
     --rollout-num-gpus-per-engine 4 --sglang-enable-dp-attention --sglang-dp-size 2 --sglang-mem-fraction-static 0.7
     --sglang-max-total-tokens 64k --router-cache-threshold 0.6 --rollout-temperature 0.8 --rollout-batch-size 4
     --over-sampling-batch-size 8 --sglang-server-concurrency 64 --num-gpus-per-node 8"""
-ROUTING = {"slime": "--router-policy manual", "miles-0.1": "--use-session-server"}
+ROUTING = {"slime": "--router-policy manual", "miles": "--use-session-server"}
 #: What only training needs, or says where a server is.
 SERVER_OWN = """random_seed host port nccl_port dist_init_addr base_gpu_id enable_memory_saver
     enable_draft_weights_cpu_backup"""
@@ -68,7 +68,7 @@ def differences(job, more, server_words, router_words):
 def test_a_recording_has_the_settings_of_the_real_run(experts, tmp_path):
     for name in ("utils.arguments", "backends.megatron_utils.arguments", "backends.sglang_utils.sglang_engine"):
         framework_module(name)  # The forked processes share the import.
-    more = ROUTING[HERE_IS]
+    more = ROUTING[FRAMEWORK]
     assert scripts.alone(record, experts, tmp_path, more) is False
     comparison = comparison_of(*cli._parse([str(tmp_path), "--report", f"{tmp_path}/report.json"]), 8)
     sglang, settings = comparison.engines[0], comparison.settings

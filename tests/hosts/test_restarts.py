@@ -18,7 +18,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.restart import failed_nodes
 
-pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(LIMIT_S)]
 
 
 @pytest.fixture

@@ -85,7 +85,6 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("moment", ["rollout", "update"])
-@pytest.mark.every_release
 def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
     saved, python = tmp_path / "rollouts", breakable(tmp_path) if moment == "update" else PYTHON
     options = f"""--num-rollout {ROLLOUTS} --rollout-python {python} --use-fault-tolerance --check-weight-update-equal
@@ -108,7 +107,6 @@ def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("way", ["--colocate", "--update-weight-transport disk --update-weight-disk-dir {}"])
-@pytest.mark.every_release
 def test_other_weight_transports(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With --colocate, the trainer and the server share a GPU and pass weights by CUDA IPC.
 
@@ -184,7 +182,6 @@ async def reward_of_experts(args: Any, sample: Any) -> int:
 
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
-@pytest.mark.every_release
 def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None:
     """Run slime's `train_async.py` with an MoE model and routing replay.
 

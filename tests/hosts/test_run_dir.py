@@ -15,7 +15,7 @@ from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, tracked
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
 
-pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(4 * LIMIT_S)]
 TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"
 PPO = "--advantage-estimator ppo"
 STOPPED = 130
@@ -34,6 +34,7 @@ def experiment(tmp_path_factory):
             )
 
 
+@pytest.mark.contract
 def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(experiment, reference):
     kl = f"--use-kl-loss --kl-loss-coef 0 --ref-load {reference}" if FRAMEWORK == "slime" else "--use-kl-loss"
     run = experiment(COLOCATED, kl, "--custom-rm-path experiment.reward --num-rollout 5")

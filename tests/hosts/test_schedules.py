@@ -273,7 +273,7 @@ def test_the_padding_sample_leaves_the_logged_rewards_as_they_are(rewards):
     assert type(logged) is type(rewards) and list(logged) == list(rewards)
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.parametrize("model", ["Kimi-K2.5", "Inkling"])
 def test_micro_batches_keep_the_token_limit_after_miles_expands_their_images(monkeypatch, model):
     media = framework_module("backends.training_utils.mm_data")

@@ -87,7 +87,7 @@ def test_no_option_names_the_real_run_after_the_framework_has_parsed_them(dense,
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-0.1")
+@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_with_a_critic_exports_and_dumps_changes_nothing_outside(tmp_path, monkeypatch):
     outside, scratch = tmp_path / "outside", tmp_path / "scratch"

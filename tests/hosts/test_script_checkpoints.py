@@ -61,7 +61,7 @@ def shortened(options):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-0.1")
+@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(1200)
 def test_every_script_keeps_its_checkpoints(tmp_path, saving_runs):  # noqa: F811
     framework_module("utils.external_utils.command_utils")

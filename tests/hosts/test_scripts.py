@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 from framework_modules import framework_module
-from miles_stand_in import accept_as_stand_in
 from script_plans import plan_of
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
@@ -23,9 +22,7 @@ STARTER = {
 }[FRAMEWORK]
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles-stand-in")
-def test_launch_script_submits_our_launcher_and_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    accept_as_stand_in(monkeypatch)
+def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
     path, *words = STARTER
     ours = ["--rollout-backend", "megatron", "--num-trainer-cells", "2"]
     command = alone(submitted, ROOT / path, [*words, "--", *ours], ROOT, tmp_path)

@@ -128,14 +128,14 @@ def train_through(faults, job, directory, more=""):
     return events
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_killed_and_frozen_servers_are_replaced(dense, tmp_path):
     faults = ["1-generate-SIGSTOP-scheduler", "1-generate-SIGSTOP-detokenizer", "2-generate-SIGKILL-http"]
     assert deaths(train_through(faults, dense, tmp_path)) == {"rollout": 3}
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-0.1")
+@pytest.mark.only("slime", "miles")
 @pytest.mark.parametrize("update", ["", "--colocate"], ids=["broadcast", "colocated"])
 def test_deaths_in_weight_updates_and_each_process_killed_and_stopped(dense, tmp_path, update):
     """slime repeats an update that has failed. Miles' SGLang cannot begin one twice, so that run restarts instead."""
@@ -156,7 +156,7 @@ def test_deaths_in_weight_updates_and_each_process_killed_and_stopped(dense, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-0.1")
+@pytest.mark.only("slime", "miles")
 def test_responses_that_run_ahead_end_at_their_end_also_after_a_resume(dense, tmp_path):
     """Responses of 24 tokens have quotas of 8. SGLang says `length` if the last token of a quota is the EOS."""
     more = f"""{SGLANG} {IMPATIENT} --max-rollouts-ahead 2 --use-tis --lr 1e-3 --n-samples-per-prompt 16

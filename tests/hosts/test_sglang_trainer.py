@@ -117,7 +117,7 @@ def largest_logprob_difference(directory):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-0.1")
+@pytest.mark.only("slime", "miles")
 @pytest.mark.parametrize("operator", [FAULTS], indirect=True, ids=["faults"])
 def test_each_process_is_killed_and_stopped_and_a_server_dies_in_an_update(operator, tmp_path, trainer_variables):
     operator.train(trainer_variables, "--num-rollout 6 --n-samples-per-prompt 4")

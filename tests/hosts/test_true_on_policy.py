@@ -124,7 +124,6 @@ def test_slime_trains_on_the_bits_of_its_rollouts(tmp_path, interpreted_servers,
 
 
 @pytest.mark.only("slime")
-@pytest.mark.every_release
 def test_cells_of_tp1_stay_exact_for_a_server_of_tp2_when_one_is_killed(tmp_path, interpreted_servers):
     cells = "--num-trainer-cells 2 --on-cell-failure wait --inject-fault before_vote:SIGKILL:trainer:1@1"
     assert_exact(*launch(tmp_path, f"--true-on-policy {cells} --micro-batch-size 2 --rollout-num-gpus-per-engine 2"))
@@ -197,7 +196,7 @@ def test_without_the_option_the_logprobs_differ(tmp_path, interpreted_servers):
     assert differences.any() and any(metric("train_rollout_logprob_abs_diff"))
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.slow
 def test_miles_own_flag_means_the_same(tmp_path, interpreted_servers):
     assert_exact(*launch(tmp_path, f"--true-on-policy-mode {gpus(2, 1)} {TP2}"))
@@ -280,7 +279,7 @@ def with_transformer_engine(*arguments):
             TP2, 4, with_transformer_engine, marks=[pytest.mark.transformer_engine, pytest.mark.only("slime")]
         ),
         pytest.param(
-            "--qkv-format bshd --cp-comm-type all_gather", 2, local_layers, marks=pytest.mark.only("miles-0.1")
+            "--qkv-format bshd --cp-comm-type all_gather", 2, local_layers, marks=pytest.mark.only("miles-v0.1.0")
         ),
     ],
 )

@@ -7,7 +7,7 @@ from lora_runs import make_model
 
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine, pytest.mark.only("miles-0.1")]
+pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine, pytest.mark.only("miles-v0.1.0")]
 
 OPTIONS = """--lora-rank 4 --lora-alpha 8 --target-modules all-linear --megatron-to-hf-mode bridge --rollout-temperature 0.8
     --entropy-coef 0.01 --use-dynamic-batch-size --max-tokens-per-gpu 128 --transformer-impl transformer_engine

@@ -16,7 +16,7 @@ from trainer_hooks.audit import audit
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.transformer_engine,
-    pytest.mark.only("miles-0.1"),
+    pytest.mark.only("miles-v0.1.0"),
     pytest.mark.timeout(3 * LIMIT_S),
 ]
 

@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 
 from tests.chaos.testbed.train_host import outside
 
-pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine, pytest.mark.only("miles-0.1")]
+pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine, pytest.mark.only("miles-v0.1.0")]
 SUPPORT = ROOT / "tests/fast/support"
 #: Latent experts as in Super and Ultra, plain ones as in Nano 30B, and a dense model as Nano 4B.
 MODELS = {

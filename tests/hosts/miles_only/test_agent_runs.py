@@ -46,7 +46,7 @@ def use_bytes(path):
     tokenizer.save(str(path))
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypatch):
     output, saved, log = tmp_path / "run", tmp_path / "rollouts", tmp_path / "log"

@@ -119,7 +119,7 @@ def session_server(args: Any, engines: Sequence[str], monkeypatch: pytest.Monkey
             process.join()
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(600)
 def test_an_agent_calls_a_tool_and_its_session_is_one_sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(tmp_path / "job", characters=string.printable, chat_template=TEMPLATE)

@@ -25,7 +25,7 @@ def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:
     return [weights(output / str(rollout)) for rollout in range(ROLLOUTS)]
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(2 * LIMIT_S)
 @pytest.mark.parametrize(
     ("job", "asked", "moment", "more"),
@@ -54,7 +54,7 @@ def test_cells_match_a_single_rank_despite_a_death(
     assert max(map(distance, one, cells)) < DISTANCE
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_cells_take_the_partial_step_that_miles_takes(tmp_path: Path) -> None:
     """Each rollout has 14 episodes, of which two have two samples. Miles trains them in steps of 6, 6 and 2."""
@@ -90,7 +90,7 @@ def documented_conversion(args: Any, samples: list[Any]) -> dict[str, Any]:
     }
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(3 * LIMIT_S)
 def test_cells_distill_a_megatron_teacher_on_a_custom_batch_despite_a_death(dense: Path, tmp_path: Path) -> None:
     """The teacher is the policy after a run without one, from which the distilled policy must differ."""

@@ -26,28 +26,28 @@ def survive(directory, scenarios, options):
         assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().mean() < 1e-5
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.slow
 def test_the_run_continues_without_a_node_and_takes_a_new_one(tmp_path):
     survive(tmp_path, "node-lost node-joins", "--use-fault-tolerance")
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_a_colocated_run_continues_without_a_node_and_takes_a_new_one(tmp_path):
     survive(tmp_path, "node-lost node-joins", "--colocate")
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.parametrize("scenario", ["manager-killed", pytest.param("restart-shrinks", marks=pytest.mark.slow)])
 def test_a_restart_keeps_the_dataset_position_and_leaves_no_process(scenario, tmp_path):
     survive(tmp_path, scenario, f"--save {tmp_path}/saved --save-interval 2")
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_the_run_goes_on_when_the_router_and_then_all_servers_die(tmp_path):
     survive(tmp_path, "router-killed all-servers-lost", "")
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_a_colocated_run_goes_on_when_all_servers_die(tmp_path):
     survive(tmp_path, "all-servers-lost", "--colocate")

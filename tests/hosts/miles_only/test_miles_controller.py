@@ -13,7 +13,7 @@ import pytest
 
 from megatron_rollout import __version__
 
-pytestmark = pytest.mark.only("miles-stand-in")
+pytestmark = pytest.mark.only("miles-v0.2.1")
 
 
 @pytest.fixture

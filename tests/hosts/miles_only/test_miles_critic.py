@@ -46,7 +46,7 @@ def saved(directory, rollout):
 
 
 @pytest.mark.slow
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_both_roles_heal_and_resume_to_the_weights_of_miles_alone(dense, tmp_path, monkeypatch):
     for name, value in forks().variables.items():

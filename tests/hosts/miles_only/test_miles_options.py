@@ -14,7 +14,6 @@ from typing import Any
 import pydantic
 import pytest
 from framework_modules import framework_module
-from miles_stand_in import accept_as_stand_in
 from scripts import alone
 
 from megatron_rollout.serve import args as serve_args
@@ -23,18 +22,13 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks import miles
 from trainer_hooks.frameworks.launcher.launch import install
 
-pytestmark = pytest.mark.only("miles-stand-in")
+pytestmark = pytest.mark.only("miles-v0.2.1")
 
 
 @pytest.fixture(scope="module", autouse=True)
 def imported_once() -> None:
     for name in ("utils.arguments", "backends.megatron_utils.arguments", "ray.placement_group"):
         framework_module(name)
-
-
-@pytest.fixture(autouse=True)
-def as_stand_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    accept_as_stand_in(monkeypatch)
 
 
 def parsed(job: Path, more: str) -> Any:

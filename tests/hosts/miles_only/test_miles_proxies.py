@@ -17,7 +17,7 @@ def targets_of_the_managers_processes():
     return [f"{one.__module__}.{one.__name__}" for one in pickle.loads(pickle.dumps(found))]
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_the_router_and_the_session_server_are_ours():
     names = ["router.run_router", "sessions.run_session_server"]
     assert alone(targets_of_the_managers_processes) == [f"trainer_hooks.frameworks.miles.{name}" for name in names]

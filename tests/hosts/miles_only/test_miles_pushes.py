@@ -12,7 +12,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.parametrize(
     ("fails", "deaths", "refits"),
     [
@@ -46,7 +46,7 @@ def test_what_keeps_failing_is_left_out(fails, deaths, refits, dense, tmp_path, 
     assert {event["cause"] for event in events if event.get("ok") is False} == {"EngineLost: the network is down"}
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.miles import cells as managed
@@ -65,7 +65,7 @@ def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("more", ["", "--colocate"], ids=["apart", "colocated"])
 def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_path):
@@ -88,7 +88,7 @@ def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_pa
         assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 def test_a_server_that_hangs_while_it_disconnects_is_replaced(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import weight_update
     from trainer_hooks.frameworks.miles import cells as managed

@@ -11,7 +11,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks import miles
 from trainer_hooks.frameworks.launcher.launch import install
 
-pytestmark = pytest.mark.only("miles-0.1")
+pytestmark = pytest.mark.only("miles-v0.1.0")
 
 
 @pytest.fixture(scope="module", autouse=True)

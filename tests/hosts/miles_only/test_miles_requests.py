@@ -31,7 +31,7 @@ REFUSED = {
 }
 
 
-@pytest.mark.only("miles-stand-in")
+@pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(600)
 def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     values = dict(
@@ -59,7 +59,7 @@ def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     assert all(REFUSED[name] in said[name] for name in said), said
 
 
-@pytest.mark.only("miles-stand-in")
+@pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(600)
 def test_an_adapter_from_miles_own_sender_is_applied(dense: Path) -> None:
     """The second adapter must replace the first, and each must match transformers with merged weights."""
@@ -94,7 +94,7 @@ def test_an_adapter_from_miles_own_sender_is_applied(dense: Path) -> None:
             assert logprob == pytest.approx(expected.item(), abs=1e-4)
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_fully_asynchronous_run_generates_through_its_updates(tmp_path: Path) -> None:
     options = f"""--script train_async.py --fully-async --max-weight-staleness 1 --num-rollout 5
@@ -106,7 +106,7 @@ def test_a_fully_asynchronous_run_generates_through_its_updates(tmp_path: Path) 
     assert min(map(int, set.union(*map(versions, samples)))) > 1
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Enable Miles' --ci-test assertions on experts, logprobs and versions."""

@@ -14,7 +14,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
 
-@pytest.mark.only("miles-0.1")
+@pytest.mark.only("miles-v0.1.0")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_the_launcher_resumes_after_the_last_cell_dies(dense, tmp_path, monkeypatch):
     import miles

@@ -13,7 +13,7 @@ import pytest
 from trainer_hooks.frameworks.slime import request_migration as slime_request_migration
 from trainer_hooks.frameworks.slime.request_migration import RequestMigration
 
-pytestmark = [pytest.mark.every_release, pytest.mark.only("slime"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 #: Tokens are bytes. An abort comes after two of the response's, in the middle of a character.
 PROMPT, RESPONSE, NEW_SERVER = b"p", "aéz".encode(), "http://127.0.0.1:1"
 SAMPLING = dict(max_new_tokens=len(RESPONSE), temperature=1.0, stop=None, no_stop_trim=True)

@@ -24,7 +24,6 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
     return [Sample.from_dict(sample) for sample in saved["samples"]]
 
 
-@pytest.mark.every_release
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch):

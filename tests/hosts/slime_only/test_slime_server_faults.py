@@ -8,7 +8,6 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
 
-@pytest.mark.every_release
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("layout", ["", "--colocate"], ids=["separate", "colocated"])

@@ -7,7 +7,6 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
 
-@pytest.mark.every_release
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_engines_serve_the_trainers_weights_after_a_cell_and_an_engine_die(tmp_path):

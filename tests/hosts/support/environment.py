@@ -1,11 +1,15 @@
 """Prepare this process and its children for the frameworks' tests. Call these before Megatron is imported."""
 
 import os
+import re
 import sys
 from pathlib import Path
 
 HOSTS = Path(__file__).parents[1]
 ROOT = HOSTS.parents[1]
+#: The names of the tested releases, and the one for which `make_env.sh` has made this environment, if it has.
+RELEASES = re.findall(r"(?m)^[a-z]\S+", (ROOT / "pins/releases.txt").read_text())
+RELEASE = path.read_text().strip() if (path := Path(sys.prefix, "release")).exists() else None
 
 
 def _add_paths(*paths: Path) -> None:

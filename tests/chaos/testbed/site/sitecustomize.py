@@ -21,5 +21,5 @@ if "TESTBED_HOLDS" in os.environ:
 if threshold := os.environ.get("TESTBED_GC_THRESHOLD"):  # Fewer collections shorten the frameworks' imports.
     gc.set_threshold(int(threshold))
 
-if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
+if any(map(importlib.util.find_spec, ("slime", "miles"))):  # The rollout servers' environment has neither.
     import tests.chaos.testbed.no_gpu  # noqa: F401

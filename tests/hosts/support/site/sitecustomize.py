@@ -6,7 +6,7 @@ from pathlib import Path
 
 runpy.run_path(str(Path(__file__).parents[4] / "tests/chaos/testbed/site/sitecustomize.py"))
 
-if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
+if any(map(importlib.util.find_spec, ("slime", "miles"))):  # The rollout servers' environment has neither.
     import miles_exit  # noqa: F401
     import sglang_faults  # noqa: F401
     import sglang_on_cpu  # noqa: F401
