@@ -20,7 +20,7 @@ import torch
 
 from tests.chaos.random_trials import _SERVER_MODULES
 from tests.chaos.testbed.fork_servers import ForkServers, fork_servers
-from tests.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2, on_gpu
 
 LIMIT_S = 900.0
 #: The interpreter of the rollout servers, and a wrapper of it that saves their ranks' imports.
@@ -36,6 +36,8 @@ _LIBRARIES = [
     "megatron.training",
     "sglang.srt.layers.quantization.fp8_utils",
     *["megatron.bridge.training.config"] * bool(importlib.util.find_spec("megatron.bridge")),
+    # Each of this release's six kinds of workers would take seconds to import these.
+    *["miles.ray.placement_group", "miles.ray.train.group", "miles.backends.megatron_utils.actor"] * IS_MILES_0_2,
 ]
 _AT_EXIT = contextlib.ExitStack()
 atexit.register(_AT_EXIT.close)

@@ -1,0 +1,85 @@
+"""The further patches with which Miles v0.2 trains without GPUs. `no_gpu.py` imports this module for that release."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import wrapt
+
+from megatron_rollout.patches import patch
+from tests.chaos.testbed.no_gpu import on_gpu
+
+
+def _stand_in(owner: Any, name: str, replacement: Any) -> None:
+    if not on_gpu():
+        patch(owner, name, replacement, reason="The chaos testbed runs the frameworks without GPUs.")
+
+
+@wrapt.when_imported("miles.backends.megatron_utils.arguments")
+def _train_in_float32(arguments: Any) -> None:
+    """Choose float32 before Miles freezes its options, unless $TESTBED_BFLOAT16 is set."""
+    set_defaults = arguments.set_default_megatron_args
+
+    def in_float32(args: Any) -> Any:
+        set_defaults(args).bf16 = bool(os.environ.get("TESTBED_BFLOAT16"))
+        return args
+
+    _stand_in(arguments, "set_default_megatron_args", in_float32)
+
+
+@wrapt.when_imported("miles.backends.megatron_utils.model")
+def _ignore_output_type(_: Any) -> None:
+    """Drop `fp32_output`, which Miles always passes, and which only Megatron's half-precision wrapper takes."""
+    from megatron.core.models.gpt import GPTModel
+
+    forward = GPTModel.forward
+    _stand_in(GPTModel, "forward", lambda self, *given, fp32_output=None, **more: forward(self, *given, **more))
+
+
+@wrapt.when_imported("miles.platforms")
+def _stand_in_for_the_accelerator(platforms: Any) -> None:
+    """Make the CPU the platform of Miles, which also calls `torch.accelerator` directly."""
+    import torch
+
+    if on_gpu():
+        return
+    platform = platforms.current_platform
+    platform.device_type = "cpu"
+    platform.triton_kernels = platform.nvml_numa_affinity = platform.dynamic_shapes = False
+    platform.current_device = lambda: torch.device("cpu")
+    for name in ("synchronize", "empty_cache"):
+        _stand_in(torch.accelerator, name, lambda *given: None)
+    for name in ("current_device_index", "memory_allocated", "memory_reserved"):
+        _stand_in(torch.accelerator, name, lambda *given: 0)
+    _stand_in(torch.cuda, "ipc_collect", lambda: None)
+    _stand_in(torch._C, "_host_emptyCache", lambda: None)
+    _stand_in(torch.accelerator, "get_memory_info", lambda *given: (1 << 36, 1 << 36))
+
+
+@wrapt.when_imported("miles.backends.sglang_utils.server_args_utils")
+def _allow_lora_patterns(utils: Any) -> None:
+    """Accept the patterns that Miles gives to --lora-target-modules, which the released SGLang refuses."""
+    make = utils._make_cli_parser
+
+    def make_lenient() -> Any:
+        parser = make()
+        parser._option_string_actions["--lora-target-modules"].choices = None
+        return parser
+
+    _stand_in(utils, "_make_cli_parser", make_lenient)
+
+
+@wrapt.when_imported("torchft.process_group")
+def _join_cells_over_gloo(groups: Any) -> None:
+    """Let Miles' own trainer cells reduce their gradients without NCCL."""
+    _stand_in(groups, "ProcessGroupNCCL", groups.ProcessGroupGloo)
+
+
+@wrapt.when_imported("miles.backends.megatron_utils.ft.checkpoint_transfer")
+def _heal_cells_on_the_cpu(transfer: Any) -> None:
+    """Keep the state that heals one of Miles' own trainer cells on the CPU."""
+    import torch
+
+    cpu = torch.device("cpu")
+    _stand_in(transfer, "_create_transport", lambda cells, limit: transfer.PGTransport(cells.group, limit, cpu))
