@@ -13,11 +13,10 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 
 from benchmarks import ROOT
 from benchmarks.image.jobs import Image, Job, Unusable
-from megatron_rollout.patches import Original, patch, patched, wrapper_of
+from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.frameworks.settings import option
 
 _ON_CPU = "--distributed-backend gloo --attention-backend auto --no-persist-layer-norm"
@@ -106,18 +105,3 @@ def _patch_actor(args: Namespace) -> None:
     if args.fp8:  # Recomputation then uses Transformer Engine's own function, and these runs have no dropout.
         for name in ("_get_cuda_rng_state", "_set_cuda_rng_state"):
             patch("transformer_engine.pytorch.distributed", name, lambda *_, **__: None, reason="There is no GPU.")
-    if args.optimizer_cpu_offload:
-        _offload_from_the_cpu()
-
-
-def _offload_from_the_cpu() -> None:
-    import torch
-    from megatron.core.optimizer.cpu_offloading import HybridDeviceOptimizer
-
-    @wrapper_of(HybridDeviceOptimizer, "_get_sub_optimizer_param_groups")
-    def split(original: Original, optimizer: Any, *arguments: object) -> Any:
-        """The offloaded optimizer copies only parameters that are on a GPU."""
-        parameter_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-        is_cuda = property(lambda tensor: id(tensor) in parameter_ids)
-        with patched(torch.Tensor, "is_cuda", is_cuda, reason="The model's parameters count as the GPU's."):
-            return original(optimizer, *arguments)

@@ -291,19 +291,15 @@ def test_the_effective_sample_size_is_among_the_metrics_of_tis(start):
 
 
 def test_what_cannot_work_is_rejected_at_once(dense):
-    wrong = "--partial-rollout --rollout-prefix-cache-versions 3 --update-weights-interval 2"
+    wrong = "--partial-rollout --rollout-prefix-cache-versions 3"
     with pytest.raises(ConfigError) as error:
         parsed(dense, f"--max-rollouts-ahead 2 {wrong} --rollout-function-path {__name__}.episode", "train_async.py")
-    names = [
-        "--use-tis or --use-rollout-logprobs",
-        *wrong.split()[:2],
-        "--update-weights-interval",
-        "train.py",
-        "episode",
-    ]
+    names = ["--use-tis or --use-rollout-logprobs", *wrong.split()[:2], "train.py", "episode"]
     assert len(error.value.problems) == len(names) and all(name in str(error.value) for name in names)
 
 
-def test_a_run_without_weight_updates_is_rejected(dense):
+@pytest.mark.only("slime-v0.3.1", "miles")
+@pytest.mark.parametrize("interval", [0, 2])
+def test_a_run_that_skips_weight_updates_is_rejected(dense, interval):
     with pytest.raises(ConfigError, match="it needs --update-weights-interval 1"):
-        parsed(dense, f"{AHEAD} --update-weights-interval 0")
+        parsed(dense, f"{AHEAD} --update-weights-interval {interval}")

@@ -13,7 +13,7 @@ import pytest
 import torch
 import transformers
 from fake_rollouts import Servers
-from framework_modules import framework_module
+from framework_modules import data_source_module, framework_module
 from framework_runs import LIMIT_S, PYTHON, running
 from moe_job import make_moe_job
 from test_true_on_policy import INTERPRETED, interpreted_servers  # noqa: F401
@@ -74,7 +74,7 @@ def has_verdicts(args, group):
     return all(sample.status != sample.Status.ABORTED for sample in group)
 
 
-class SourceThatKeepsWarnings(framework_module("rollout.data_source").RolloutDataSourceWithBuffer):
+class SourceThatKeepsWarnings(data_source_module().RolloutDataSourceWithBuffer):
     """The testbed does not pass on the output of the rollout manager."""
 
     def __init__(self, args):

@@ -5,7 +5,7 @@ import shutil
 import pytest
 from framework_runs import LIMIT_S, running
 
-from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.job import NO_PROMPTS, make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
@@ -23,7 +23,7 @@ def launch(tmp_path):
         load = f"--load {tmp_path}/save" if (tmp_path / "save").exists() else ""  # The job has no --ref-load.
         cells = f"--num-trainer-cells 1 --output-dir {tmp_path / output}" if output else ""
         options = f"""--num-rollout {rollouts} {cells} {load} --save {tmp_path / save} --save-interval 1
-            --disable-rollout-global-dataset --override-opt-param-scheduler {more}"""
+            {NO_PROMPTS} --override-opt-param-scheduler {more}"""
         with running(job, log := tmp_path / "log", *options.split()) as run:
             assert bool(run.wait(LIMIT_S)) == fails, log.read_text()[-4000:]
         events = read_events(tmp_path / output / "events.jsonl") if output else []

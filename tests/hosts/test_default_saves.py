@@ -17,7 +17,7 @@ from stored_framework_runs import STORED
 from torch.distributed import checkpoint
 
 from megatron_rollout.config.flags import ConfigError
-from tests.chaos.testbed.job import make_job, options
+from tests.chaos.testbed.job import NO_PROMPTS, make_job, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
@@ -58,7 +58,7 @@ def saves(tmp_path):
     """Return the options with which a stored run has saved."""
     with tarfile.open(STORED / "348bd976-slime-run.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")
-    return f"--save {tmp_path}/save --save-interval 1 --disable-rollout-global-dataset"
+    return f"--save {tmp_path}/save --save-interval 1 {NO_PROMPTS}"
 
 
 @pytest.mark.parametrize("cells", [True, False])

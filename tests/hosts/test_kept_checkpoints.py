@@ -12,7 +12,7 @@ from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks, running
 from killed_runs import Kill, KilledRun
 
-from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.job import NO_PROMPTS, make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
@@ -53,7 +53,7 @@ def kept(directory):
 def files_left(job, directory, options):
     """Return the rollouts of the checkpoints and of the exports after a whole run."""
     directory.mkdir()
-    options += f" --num-rollout {ROLLOUTS} --disable-rollout-global-dataset --save {directory}/save"
+    options += f" --num-rollout {ROLLOUTS} {NO_PROMPTS} --save {directory}/save"
     options += f" --save-hf {directory}/hf/{{rollout_id}}"
     if "--num-trainer-cells" in options:
         options += f" --output-dir {directory}/run"

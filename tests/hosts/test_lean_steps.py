@@ -19,7 +19,7 @@ from moe_job import make_moe_job
 from worlds import IS_MILES, Harness, TrainActor, World, answers, call, distance, without_failures
 
 from tests.chaos.slime import weights as exported_weights
-from tests.chaos.testbed.job import ANSWERS
+from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
@@ -337,7 +337,7 @@ def run_script(job, output, more=""):
     """Run the framework's train.py on Ray. Return the final weights, and the steps of each curve in TensorBoard."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    more += f""" --use-tensorboard --disable-rollout-global-dataset
+    more += f""" --use-tensorboard {NO_PROMPTS}
         --save {output}/saved --save-interval {ROLLOUTS} --save-hf {output}/{{rollout_id}}"""
     with (
         mock.patch.dict(os.environ, TENSORBOARD_DIR=f"{output}/board"),

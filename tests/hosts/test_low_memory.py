@@ -112,12 +112,11 @@ def step_in_cells(job, output, options, actor=StepActor, **layout):
 @pytest.mark.parametrize(
     ("options", "in_cells"),
     [
-        pytest.param("--entropy-coef 0.01", "", id="entropy"),
+        pytest.param("--entropy-coef 0.01", "", id="entropy", marks=pytest.mark.contract),
         pytest.param("--calculate-per-token-loss", SKIP, id="skipping"),
         pytest.param("--advantage-estimator ppo", "", id="critic", marks=pytest.mark.only("slime")),
     ],
 )
-@pytest.mark.contract
 def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, tolerance, options, in_cells):
     options += " --rollout-temperature 0.8"
     expected = step_alone(jobs["plain"], options)

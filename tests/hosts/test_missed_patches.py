@@ -8,6 +8,7 @@ import pytest
 import sglang_servers
 from framework_runs import LIMIT_S, PLAIN_PYTHON, PYTHON, running
 
+from tests.chaos.testbed.job import NO_PROMPTS
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT_S + 60)]
@@ -82,5 +83,5 @@ def test_the_frameworks_own_train_group_in_place_of_cells(tmp_path):
     targets = [("ray.placement_group", "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group")]
     if FRAMEWORK == "miles":  # With only one of the two patches, its actors fail in their `init`.
         targets.append(("ray.train.actor_factory", "ray"))
-    line = run_without(tmp_path, targets, "--num-trainer-cells", "1", "--disable-rollout-global-dataset")
+    line = run_without(tmp_path, targets, "--num-trainer-cells", "1", *NO_PROMPTS.split())
     assert "--num-trainer-cells cannot run this" in line and "its own RayTrainGroup instead of trainer cells" in line

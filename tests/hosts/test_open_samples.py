@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 from fake_rollouts import AHEAD, FILTERED, PARTIAL, Run, write_prompts
-from framework_modules import framework_module
+from framework_modules import data_source_module
 
 from tests.chaos.testbed import no_gpu
 from trainer_hooks.frameworks.checkpoints import open_samples
@@ -108,7 +108,7 @@ NOT_IN_THE_DIGEST = """buffer_filter_path ci_test dump_details dynamic_sampling_
 
 def test_the_digest_has_every_other_option_that_the_framework_reads(start):
     run = start(PARTIAL)
-    source = inspect.getsource(run.module) + inspect.getsource(framework_module("rollout.data_source"))
+    source = inspect.getsource(run.module) + inspect.getsource(data_source_module())
     read = {
         name
         for name in re.findall(r'(?:\bargs\.|attr\(args, ")(\w+)', source)
@@ -207,7 +207,7 @@ class OwnSource:
     """A data source that has none of the attributes of the framework's."""
 
     def __init__(self, args):
-        self.inner = framework_module("rollout.data_source").RolloutDataSourceWithBuffer(args)
+        self.inner = data_source_module().RolloutDataSourceWithBuffer(args)
 
     def get_samples(self, num_samples):
         return self.inner.get_samples(num_samples)

@@ -17,7 +17,7 @@ from worlds import Harness, bare_manager, call, distance, manager_class
 
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.slime import weights
-from tests.chaos.testbed.job import ANSWERS
+from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
@@ -229,7 +229,7 @@ def run_script(job, output, *more):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     output.mkdir()
-    given = f"""--num-rollout 3 --use-tensorboard --disable-rollout-global-dataset --use-tis
+    given = f"""--num-rollout 3 --use-tensorboard {NO_PROMPTS} --use-tis
         --log-multi-turn --rollout-max-response-len 30
         --save {output}/saved --save-interval 3 --save-hf {output}/{{rollout_id}}""".split()
     with (

@@ -68,6 +68,7 @@ CASES = (
     Case("stopped-sglang", _REFERENCE, f"{_SGLANG} --colocate", cells=1, frameworks=_BOTH, stopped=True),
     Case("stopped-ours", _REFERENCE, f"{_OURS} --colocate", cells=1, frameworks=_BOTH, stopped=True),
     Case("stopped-critic", _CRITIC, f"{_OURS} --colocate", cells=1, stopped=True),
+    Case("stopped-offloaded-optimizer", f"{_REFERENCE} {_OFFLOADED}", f"{_OURS} --colocate", cells=1, stopped=True),
     Case("recorded-lean-steps", _REFERENCE, frameworks=_BOTH, lean=True),
     Case("recorded-low-memory-logprobs", frameworks=_BOTH, low_memory=True),
     Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", frameworks=_BOTH),

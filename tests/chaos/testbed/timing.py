@@ -30,7 +30,7 @@ def _factor() -> float:
     return float(os.environ.get(TIME_VARIABLE, 1))
 
 
-@wrapt.when_imported("slime.backends.sglang_utils.deployment")  # slime 0.4.0 starts it there.
+@wrapt.when_imported("slime.backends.sglang_utils.deployment")  # slime v0.4.0 starts it there.
 @wrapt.when_imported("slime.ray.rollout")
 def wait_for_the_router(module: ModuleType) -> None:
     """Wait until slime's router listens."""

@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-_OPTIONS = """--num-trainer-cells 2 --disable-rollout-global-dataset --cross-cell-timeout 5 --max-cell-restarts 1
+_OPTIONS = """--num-trainer-cells 2 --cross-cell-timeout 5 --max-cell-restarts 1
     --custom-megatron-init-path broken_nodes.on_init
     --custom-megatron-before-train-step-hook-path broken_nodes.before_step"""
 #: The launcher, with margins at which a start that hangs is given up, and the spare is taken, before the run ends.
@@ -61,7 +61,7 @@ def before_step(args, *_):
 
 
 def main(job, checkout, output, fault, rollouts):
-    from tests.chaos.testbed.job import options
+    from tests.chaos.testbed.job import NO_PROMPTS, options
     from tests.chaos.testbed.nodes import local_nodes
     from trainer_hooks.events.log import read_events
 
@@ -74,7 +74,8 @@ def main(job, checkout, output, fault, rollouts):
         heals = [event.seq for event in events if event.kind == "heal" and event["source"] is not None]
         return heals and any(event.kind == "committed" and event.seq > heals[0] for event in events)
 
-    given = options(Path(job), *_OPTIONS.split(), "--num-rollout", rollouts, "--output-dir", output, gpus=2)
+    more = f"{_OPTIONS} {NO_PROMPTS}".split()
+    given = options(Path(job), *more, "--num-rollout", rollouts, "--output-dir", output, gpus=2)
     given += ["--save", f"{output}/checkpoints", "--save-interval", rollouts, "--save-hf", f"{output}/weights"]
     os.environ["TESTBED_GPUS_BY_NODE"] = "1"
     with local_nodes(gpus=1) as nodes:

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import httpx
 import numpy as np
 import pytest
-from framework_modules import framework_module
+from framework_modules import data_source_module, framework_module
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
@@ -174,7 +174,7 @@ class Run:
         if not Settings(args).given_data_source_path:
             keep_open_samples(args)  # It depends on the files in the directory.
         monkeypatch.setattr(type(self.module.GenerateState), "_instances", {})
-        for module in (self.module, framework_module("rollout.data_source")):
+        for module in (self.module, data_source_module()):
             monkeypatch.setattr(module, "load_tokenizer", _tokenizer)
             monkeypatch.setattr(module, "load_processor", lambda *_, **__: None)
         self.module.GenerateState(args).tokenizer = Bytes()

@@ -6,7 +6,7 @@ import torch
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, running
 
-from tests.chaos.testbed.job import ANSWERS, PROMPTS
+from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS, PROMPTS
 
 STORED = Path(__file__).parents[1] / "stored"
 #: The run ends in its third rollout, with checkpoints of the first two.
@@ -26,7 +26,7 @@ LORA = """--megatron-to-hf-mode bridge --lora-dropout 0 --target-modules all-lin
 
 def launch(job, directory, name, more=""):
     """Run the experiment `name`, and return its exit status and its output."""
-    dataset = "--disable-rollout-global-dataset"
+    dataset = NO_PROMPTS
     if WITH_PROMPTS in more:
         (directory / "prompts.jsonl").write_text('{"prompt": "abc"}\n' * 100)
         dataset = f"--prompt-data {directory}/prompts.jsonl"
@@ -46,5 +46,5 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
 
 def continue_lora(run):
     """Finish the interrupted LoRA run on the samples that it had generated."""
-    samples = f"--load-debug-rollout-data {run.directory}/samples/{{rollout_id}}.pt --disable-rollout-global-dataset"
+    samples = f"--load-debug-rollout-data {run.directory}/samples/{{rollout_id}}.pt {NO_PROMPTS}"
     return run.train(f"{LORA} {samples}", servers=0)

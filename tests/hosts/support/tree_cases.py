@@ -33,7 +33,7 @@ from framework_runs import LIMIT_S, running  # noqa: E402
 from installed_framework import installed, start, use_omissions  # noqa: E402
 from scripts import alone  # noqa: E402
 
-from tests.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options  # noqa: E402
+from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS, PROMPTS, make_job, options  # noqa: E402
 from tests.chaos.testbed.train_host import live_options  # noqa: E402
 from trainer_hooks.audit import audit  # noqa: E402
 from trainer_hooks.events.log import read_events  # noqa: E402
@@ -101,7 +101,7 @@ def in_a_job(job, theirs, ours):
     """Return the gradient norms of a whole job."""
     directory = Path(tempfile.mkdtemp(dir=job))
     kill = f"--inject-fault {KILL}" * (cells_in(ours) > 1)
-    unused = "--rollout-num-gpus 1 --disable-rollout-global-dataset"  # Miles wants both also for recorded samples.
+    unused = f"--rollout-num-gpus 1 {NO_PROMPTS}"  # Miles wants both also for recorded samples.
     words = stock_options(job, f"{theirs} {ours} {kill} {unused} --scratch-dir {directory}/run")
     with running(job, directory / "log", *words) as run:
         assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-3000:]
