@@ -113,6 +113,8 @@ class SamplingParams:
         thinking_token_budget: After so many tokens of reasoning, `</think>` is forced. It needs `reasoning_state`.
         top_p_first: Whether `top_p` applies to the whole distribution, as in SGLang. Otherwise it applies to the
             `top_k` tokens, as in NeMo RL, vLLM and transformers, which keeps fewer.
+        logprobs_in_nucleus: Whether a token's logprob is instead the one with which it was drawn, as in the output's
+            `nucleus_logprobs`. Greedy sampling, top logprobs and prompt logprobs are not affected.
     """
 
     temperature: float = 1.0
@@ -142,6 +144,7 @@ class SamplingParams:
     reasoning_state: str = "none"
     thinking_token_budget: int | None = None
     top_p_first: bool = False
+    logprobs_in_nucleus: bool = False
 
     def __post_init__(self) -> None:
         for name in ("stop", "stop_token_ids"):  # A single value is accepted as well.

@@ -89,6 +89,20 @@ def test_the_nucleus_holds_the_token_and_renormalizes_its_logprob(make_rank):
             assert within == pytest.approx(logprob - torch.tensor([p for _, p in top]).logsumexp(0).item(), abs=1e-4)
 
 
+@pytest.mark.parametrize("drafts", [None, "ngram"])
+def test_a_request_can_have_its_logprobs_within_the_nucleus(make_rank, drafts):
+    engine = make_rank("small-cpu", speculative_algorithm=drafts, num_cuda_graphs=1).engine
+    shared = dict(max_new_tokens=8, ignore_eos=True, temperature=0.7, top_k=3, top_logprobs=3)
+    add_all(engine, [[1, 2, 3] * 3] * 4, lambda i: SamplingParams(**shared, seed=i, logprobs_in_nucleus=i % 2 == 1))
+    outputs = finish(engine)
+    for i, name in enumerate(sorted(outputs)):
+        o = outputs[name]
+        for token, logprob, top in zip(o.output_ids, o.logprobs, o.top_logprobs, strict=True):
+            values = torch.tensor([value for _, value in top])
+            whole = dict(top).get(token, values[-1].item())  # A tie for the last place may go to another token.
+            assert logprob == pytest.approx(whole - i % 2 * values.logsumexp(0).item(), abs=1e-4)
+
+
 @pytest.mark.real_gpu("a CUDA library", "flash-linear-attention")
 def test_chunked_and_recurrent_gated_deltanet_agree(make_rank):
     """Slow decay makes the states matter. The prefills start from nothing and from a snapshot, and two save one."""

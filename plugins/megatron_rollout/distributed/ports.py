@@ -38,6 +38,7 @@ class FrontendSettings:
         inline_reasoning: With `separate_reasoning`, return reasoning in the content instead, with the prompt's `<think>`.
         health_timeout_s: How long `/health_generate` waits for a step to end, before it gets a 504. None means 20 s.
         openai_as_sglang: Whether the OpenAI routes read messages and `top_p` as SGLang's do. `/generate` always does.
+        logprobs_in_nucleus: The value of that field of `SamplingParams` on the OpenAI routes.
     """
 
     host: str = "127.0.0.1"
@@ -56,6 +57,7 @@ class FrontendSettings:
     health_timeout_s: float | None = None
     openai_as_sglang: bool = True
     max_new_tokens: int | None = None
+    logprobs_in_nucleus: bool = False
 
     def __post_init__(self) -> None:
         if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):

@@ -280,6 +280,7 @@ async def _answer(
     budget = body.thinking_token_budget
     options: dict[str, Any] = {"top_logprobs": top_logprobs, "prompt_logprobs": False}
     options["top_p_first"] = frontend.settings.openai_as_sglang and body.sglang_applies_top_p_first
+    options["logprobs_in_nucleus"] = frontend.settings.logprobs_in_nucleus
     if isinstance(body, ChatRequest):
         name, kind = "chatcmpl", "chat.completion.chunk" if body.stream else "chat.completion"
         if body.tools and body.tool_choice != "none":

@@ -14,10 +14,10 @@ SENT = dict(
 )  # fmt: skip
 #: A budget needs a `reasoning_state`.
 REJECTED = {"reasoning_state", "thinking_token_budget"}
-#: These ask for further outputs, except for the last, in which SGLang has no choice.
+#: These ask for further outputs, except for the last two, in which SGLang has no choice.
 NOT_SENT = {
     "top_logprobs", "pack_top_logprobs", "prompt_logprobs", "prompt_scoring", "return_nucleus",
-    "return_nucleus_distribution", "top_p_first",
+    "return_nucleus_distribution", "top_p_first", "logprobs_in_nucleus",
 }  # fmt: skip
 
 

@@ -193,6 +193,31 @@ def test_logprobs_match_a_recomputation_in_one_forward(one_rank: RankPool, check
     assert result["raw_logprobs"] <= 1e-5
 
 
+@pytest.mark.parametrize("other", [{}, {"min_p": 0.01}], ids=["one piece", "two pieces"])
+def test_logprobs_in_the_nucleus_are_those_of_the_draw(other: dict[str, Any]) -> None:
+    from megatron_rollout.engine.sampler.sampler import RequestSampler
+    from megatron_rollout.types import SamplingParams
+
+    probabilities = torch.tensor([0.4, 0.3, 0.2, 0.1])
+    cases = [  # The options, and the probability of the tokens that they keep.
+        (dict(top_k=2, logprobs_in_nucleus=False, **other), 1.0),
+        (dict(top_k=2), 0.7),
+        (dict(top_p=0.8), 0.9),
+        (dict(top_k=3, top_p=0.75), 0.7),
+        (dict(top_k=1), 0.4),
+        (dict(top_p=0.0), 0.4),
+        (dict(temperature=0.0, top_k=2), 1.0),
+        ({}, 1.0),
+    ]
+    sampler, slots = RequestSampler(4, torch.device("cpu")), list(range(len(cases)))
+    for slot, (options, _) in enumerate(cases):
+        sampler.register(slot, SamplingParams(**{"logprobs_in_nucleus": True} | options), seed=slot, drawn=0)
+    logits = probabilities.log().repeat(len(cases), 1)
+    tokens, draws = sampler.sample(logits, slots)
+    torch.testing.assert_close(draws.logprobs.exp(), probabilities[tokens] / torch.tensor([kept for _, kept in cases]))
+    assert sampler.sample(logits * torch.nan, slots)[1].logprobs.isnan().all(), "a failed row is still marked"
+
+
 def _distribution_case(rank: int, world: int, checkpoint: str, count: int) -> dict[str, Any]:
     import torch
     from megatron_ranks import build_rank, drain

@@ -156,6 +156,7 @@ class RequestSampler:
         self._top_rows: dict[int, int] = {}
         self._wide_rows: list[tuple[int, int]] = []  # (top logprobs, row), the widest first.
         self._top_index = self._order = self._slots
+        self._in_nucleus: torch.Tensor | None = None  # The rows with `logprobs_in_nucleus`, if there are any.
         #: The latest results with nuclei, and the event after which they may be read.
         self._unread: tuple[weakref.ref[Draws], torch.cuda.Event] | None = None
         self.last_logprobs: torch.Tensor | None = None
@@ -216,6 +217,8 @@ class RequestSampler:
         self._penalized = self.penalties.enter(slots)
         requests = [self._requests[slot] for slot in slots]
         self._distributions = any(params.return_nucleus_distribution for params in requests)
+        in_nucleus = [params.logprobs_in_nucleus and not params.greedy for params in requests]
+        self._in_nucleus = to_device(torch.tensor(in_nucleus), self.device) if any(in_nucleus) else None
         needs = [self._needs[slot] for slot in slots]
         self._pieces = divide(slots, self._slots, requests, needs, self.penalties, self.vocab_size, self._distributions)
         if len(self._pieces) > 1:
@@ -312,8 +315,10 @@ class RequestSampler:
         if piece.filters:
             piece.filters.apply_min_p(allowed, self._tables["temperature"][slots])
         tokens, within = self.draw(allowed, slots, None if chains is None else piece.take(chains.ahead))
+        reported = within
+        if self.invariant and (needs.nucleus or self._in_nucleus is not None):
+            reported = self._invariant_logprobs(allowed, tokens, slots)
         if nuclei and needs.nucleus:
-            reported = self._invariant_logprobs(allowed, tokens, slots) if self.invariant else within
             temperature, greedy = (self._tables[name][slots] for name in ("temperature", "greedy"))
             nuclei.add(piece.rows, allowed, tokens, reported, temperature, greedy)
         del allowed
@@ -331,6 +336,9 @@ class RequestSampler:
             logprobs = torch.cat([_pick(self._log_softmax(logits[rows], rows), picked) for rows, picked in slices])
         if piece.filters:
             logprobs = logprobs.masked_fill(~within.isfinite() & ~logprobs.isnan(), -torch.inf)
+        if self._in_nucleus is not None:  # A failed row keeps its mark, and a nucleus of one token is certain.
+            reported = reported.masked_fill(self._tables["greedy"][slots], 0)
+            logprobs = reported.where(piece.take(self._in_nucleus) & logprobs.isfinite(), logprobs)
         return tokens, logprobs
 
     def _altered(
