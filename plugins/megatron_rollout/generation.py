@@ -409,12 +409,14 @@ class Generation:
         if failures and not self._living and not self.dispatcher.may_recover():
             raise failures[0][1]
 
+    def _frontend_settings(self) -> FrontendSettings:
+        # NeMo RL's trainer repeats top-k and top-p on its own logits, in its own order.
+        return FrontendSettings(host=self.config.host, token=self.config.token, openai_as_sglang=False)
+
     def _take_requests(self, cell: RolloutCell) -> None:
         if self.config.expose_http and not cell.url:
             # A replacement reuses the port that was reserved for its cell index.
-            # NeMo RL's trainer repeats top-k and top-p on its own logits, in its own order.
-            settings = FrontendSettings(host=self.config.host, token=self.config.token, openai_as_sglang=False)
-            call = cell.leader.serve_http.remote(settings, port=self._ports.get(cell.index, 0))
+            call = cell.leader.serve_http.remote(self._frontend_settings(), port=self._ports.get(cell.index, 0))
             cell.url = f"{get([call], self.config.timeouts.lifecycle_s)[0]}/v1"
         self.dispatcher.cell_up(cell.index)
 

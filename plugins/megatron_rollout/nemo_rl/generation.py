@@ -1,4 +1,4 @@
-"""`MegatronGeneration`: rollout cells behind the interface of NeMo RL's class of the same name."""
+"""`MegatronGeneration`: rollout cells behind the interface of NeMo RL 0.8.0's class of the same name."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from megatron_rollout.config.flags import ConfigError, raise_if
+from megatron_rollout.config.flags import ConfigError, one_of, raise_if
 from megatron_rollout.config.rollout import RolloutConfig
+from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.driver.cell import MakeActors
 from megatron_rollout.generation import GenerationFailed, describe_failure
 from megatron_rollout.model.hub import local_checkpoint
@@ -43,8 +44,10 @@ class WorkerGroup(NamedTuple):
 class MegatronGeneration(RefitGeneration):
     """Generate padded batches on rollout cells. Pass exactly one of `cluster` and `policy`.
 
+    With `processed_logprobs`, the default, batches and the OpenAI routes have the logprobs after top-k and top-p.
+
     Args:
-        config: A `RolloutConfig`, or a NeMo RL policy configuration (see `nemo_rl.setup`).
+        config: A `RolloutConfig`, or a NeMo RL policy configuration (see `nemo_rl.options`).
         tokenizer: Supplies `pad_token_id` only. The cells load the checkpoint's tokenizer themselves.
         cluster: Where to place dedicated cells, or a function that creates the actors for a cell index.
         policy: For colocated generation, a function that returns the running actors of a trainer cell, or a policy
@@ -90,6 +93,7 @@ class MegatronGeneration(RefitGeneration):
             self.cfg = config["generation"]
             hf_checkpoint = hf_checkpoint or config.get("model_name")
             sampling = sampling or setup.sampling_of(config)
+            weights_path = weights_path or (config.get("pretrained_checkpoint") or {}).get("path")
         ports, leaders = reserved_http_server_ports, setup.frontend_ranks(cluster, rollout_config)
         rules = [
             (not hf_checkpoint, "no checkpoint: give hf_checkpoint, or model_name in the policy configuration"),
@@ -106,7 +110,7 @@ class MegatronGeneration(RefitGeneration):
             (policy and skip_weight_load, "skip_weight_load needs cluster, because policy already has its weights"),
             (
                 weights_path and cluster and not skip_weight_load,
-                "weights_path needs skip_weight_load, and then a refit",
+                "weights_path needs skip_weight_load, and then a refit; so does pretrained_checkpoint",
             ),
             (processor is not None and not callable(processor), "processor must be a transformers processor"),
             (policy and ports is not None, "reserved_http_server_ports need cluster instead of policy"),
@@ -218,11 +222,29 @@ class MegatronGeneration(RefitGeneration):
         call = next(self._calls)
         indices = data.get("sample_indices", range(len(data["input_lengths"])))
         seeds = [sample_seed(self.seed, call, int(index)) for index in indices]
-        defaults = replace(self.sampling, temperature=0.0) if greedy else self.sampling
+        temperature = 0.0 if greedy else self.sampling.temperature
+        defaults = replace(self.sampling, temperature=temperature, logprobs_in_nucleus=self._logprobs_in_nucleus)
         rows = requests_of(data, defaults, prefix=f"{self._run}-{call}", pad_token_id=self.pad_token_id, seeds=seeds)
         return with_images(rows, data, self._images, self.spec.engine.max_sequence_length) if self._images else rows
 
+    @property
+    def _logprobs_in_nucleus(self) -> bool:
+        """Whether logprobs come after top-k and top-p, which is what NeMo RL means by `processed_logprobs`."""
+        return self.config.engine.logprobs_mode == "processed_logprobs"
+
+    def _frontend_settings(self) -> FrontendSettings:
+        return replace(super()._frontend_settings(), logprobs_in_nucleus=self._logprobs_in_nucleus)
+
     # -- lifecycle -----------------------------------------------------------------------------------------------------
+
+    def finish_generation(self, release_gpu: bool = True, **for_other_backends: object) -> bool:
+        """End a generation phase, as `Generation` does. NeMo RL also passes vLLM's `discard_weights`."""
+        return super().finish_generation(release_gpu)
+
+    def pause_generation(self, mode: str = "in_place") -> None:
+        """Pause the engines until `continue_generation`. Raises ConfigError for a mode that would not keep the requests."""
+        raise_if(one_of("mode", mode, ("in_place",)))
+        super().pause_generation()
 
     def blocks_training(self) -> bool:
         """Return whether training must wait for `finish_generation`, which is the case when colocated."""
@@ -259,6 +281,20 @@ class MegatronGeneration(RefitGeneration):
 
     def clear_logger_metrics(self) -> None:
         """Do nothing, because this backend collects no metrics for NeMo RL's logger."""
+
+    get_step_metrics = drain_latest_logger_metrics = get_logger_metrics
+    snapshot_step_metrics = clear_logger_metrics
+
+    def attach_fleet_health(self, monitor: Any, selector: Any) -> None:
+        """Raise NotImplementedError, as NeMo RL's Megatron backend does. The cells have their own router."""
+        raise NotImplementedError(setup.NO_FLEET_HEALTH)
+
+    def restart_shard(self, shard_idx: int) -> str | None:
+        """Raise NotImplementedError. Only NeMo RL's fleet health calls this."""
+        raise NotImplementedError(setup.NO_FLEET_HEALTH)
+
+    def log_shard_gpu_state(self, shard_idx: int, *, label: str, timeout_s: float = 30.0) -> None:
+        """Do nothing, as NeMo RL's Megatron backend does."""
 
     def start_gpu_profiling(self) -> None:
         """Start the CUDA profiler in every rollout process. When colocated, the trainer does this instead."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.generation import Generation
@@ -38,9 +38,18 @@ def refit_group(ip: str, port: int, *, world_size: int, train_world_size: int, *
     return rendezvous | dict(world_size=world_size, source_ranks=train_world_size) | options
 
 
+class SenderSpec(NamedTuple):
+    """The defaults of NeMo RL's `CollectiveSenderSpec`. Its synchronizers pass them to the policy."""
+
+    nccl_peer: str = "nemo"
+    buffer_size_bytes: int | None = None
+    num_buffers: int | None = None
+
+
 class RefitGeneration(Generation):
     """Rollout cells that join the trainer's process groups, and receive its weights."""
 
+    requires_kv_scale_sync = False  # The trainer calibrates no scales for the KV cache.
     _membership: Any = None
     _refits: Sequence[tuple[RolloutCell, Any, int]] = ()  # (cell, Ray reference, version) of pending refits
     _refit_backend: str | None = None  # The backend that the trainer passed to `init_collective`.
@@ -48,8 +57,20 @@ class RefitGeneration(Generation):
 
     @property
     def uses_native_refit(self) -> bool:
-        """Whether weights move through megatron-core's resharding."""
-        return self.config.refit_transport != "nccl_reshard"
+        """Whether NeMo RL's synchronizer calls the policy's methods for megatron-core's resharding."""
+        return self.config.refit_transport in ("mcore", "reshard")
+
+    def get_collective_sender_spec(self) -> SenderSpec:
+        """Return NeMo RL's default settings for the sender. The transfer does not depend on them."""
+        return SenderSpec()
+
+    def get_inference_world_size(self) -> int | None:
+        """Return None, which tells NeMo RL that every rank of the cluster takes part in a refit."""
+        return None
+
+    def get_refit_payload_mode(self) -> str:
+        """Return NeMo RL's name for weights that are not quantized for export."""
+        return "logical_weights"
 
     def set_refit_membership(self, membership: Any) -> None:
         """Select the shards of future refits with a NeMo RL `RefitMembership`. None selects all live cells."""
@@ -95,9 +116,18 @@ class RefitGeneration(Generation):
         """
         return self._join(membership.shard_prefixes, ip, port, membership.train_world_size)
 
-    def init_nccl_reshard_comm_group(self, **stages: Any) -> list[Any]:
+    def init_nccl_reshard_comm_group(
+        self,
+        *,
+        pp_ips: Sequence[str],
+        pp_ports: Sequence[int],
+        pp_size: int,
+        train_ranks_per_stage: int,
+        sub_world_size: int,
+    ) -> list[Any]:
         """Join the current refit's cells to a group with the trainer. See `rebuild_nccl_reshard_comm_group`."""
-        return self.rebuild_nccl_reshard_comm_group(self._membership, **stages)
+        sizes = dict(pp_size=pp_size, train_ranks_per_stage=train_ranks_per_stage, sub_world_size=sub_world_size)
+        return self.rebuild_nccl_reshard_comm_group(None, pp_ips=pp_ips, pp_ports=pp_ports, **sizes)
 
     def rebuild_nccl_reshard_comm_group(
         self,
@@ -179,6 +209,18 @@ class RefitGeneration(Generation):
     def nccl_reshard_refit(self, refit_timeout_s: float | None = None, *, version: int | None = None) -> list[Any]:
         """Start receiving weights over the group of `init_nccl_reshard_comm_group`; return one Ray reference per cell."""
         return self.update_weights_from_collective(refit_timeout_s, version=version)
+
+    def update_weights_via_ipc_zmq(self) -> list[Any]:
+        """Raise NotImplementedError, as NeMo RL's Megatron backend does."""
+        raise NotImplementedError('colocated cells get their weights from prepare_for_generation(["colocated_refit"])')
+
+    def pause_generation_for_refit(self, *, clear_cache: bool) -> bool:
+        """Return False and pause nothing, because NeMo RL's synchronizer calls `suspend_for_refit` next."""
+        return False
+
+    def resume_generation_after_refit(self) -> bool:
+        """Return False, because `pause_generation_for_refit` has paused nothing."""
+        return False
 
     def prepare_for_generation(self, tags: Sequence[str] | None = None, **for_other_backends: object) -> bool:
         """Start or wake the engines. The tag "colocated_refit" first copies the weights of the colocated trainer."""

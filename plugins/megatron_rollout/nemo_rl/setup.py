@@ -1,13 +1,6 @@
 """Translate a NeMo RL policy configuration, place the rollout cells and reserve their HTTP addresses.
 
-The configuration is a plain mapping. These keys are used:
-
-- `model_name`, `precision`, `max_total_sequence_length` and `megatron_cfg`.
-- In `generation`: the sampling parameters, `colocated.enabled`, `refit_transport` and `num_rollout_cells`.
-- In `generation.mcore_generation_config`: the fields of `LayoutConfig` and `EngineConfig`, `max_model_len`,
-  `expose_http_server`, `refit_backend`, `host` and `token`. Unknown keys there are ignored with a warning.
-
-A cluster is our `Cluster` or NeMo RL's `RayVirtualCluster`.
+`nemo_rl.options` has the keys of the configuration. A cluster is our `Cluster` or NeMo RL's `RayVirtualCluster`.
 """
 
 from __future__ import annotations
@@ -18,7 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import fields, replace
+from dataclasses import replace
 from ipaddress import ip_address
 from itertools import batched
 from typing import Any
@@ -28,17 +21,14 @@ from megatron_rollout.config.flags import ConfigError, one_of, raise_if
 from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.distributed.ports import HeldPort, base_url, is_loopback
 from megatron_rollout.driver.cell import MakeActors
+from megatron_rollout.nemo_rl.options import EXPERT_KEYS, LAYOUT_KEYS, entry, translate, without_effect
 from megatron_rollout.runtime.placement import Cells, Cluster
 from megatron_rollout.runtime.ray_utils import get, ray
 from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)
 
-_LAYOUT = {f.name for f in fields(LayoutConfig)}
-_ENGINE = {f.name for f in fields(EngineConfig)}
-_SERVER = {"host", "token"}
-_TRANSLATED = {"max_model_len", "expose_http_server", "refit_backend"}
-_EXPERTS = ("expert_model_parallel_size", "expert_tensor_parallel_size")
+NO_FLEET_HEALTH = "async_rl.generation_fleet_health is not supported with rollout cells; set its enabled to false"
 
 
 # -- layouts ----------------------------------------------------------------------------------------------------------
@@ -46,12 +36,12 @@ _EXPERTS = ("expert_model_parallel_size", "expert_tensor_parallel_size")
 
 def layout_of(megatron_cfg: Mapping[str, Any]) -> LayoutConfig:
     """Return the parallel layout in `megatron_cfg`. Missing or None keys take Megatron's defaults."""
-    return LayoutConfig(**{key: megatron_cfg[key] for key in _LAYOUT if megatron_cfg.get(key) is not None})
+    return LayoutConfig(**{key: megatron_cfg[key] for key in LAYOUT_KEYS if megatron_cfg.get(key) is not None})
 
 
 def _expert_ranks(megatron_cfg: Mapping[str, Any]) -> int:
     """Return the number of ranks across which a layer's experts are sharded: EP times ETP."""
-    return math.prod(megatron_cfg.get(name) or 1 for name in _EXPERTS)
+    return math.prod(megatron_cfg.get(name) or 1 for name in EXPERT_KEYS)
 
 
 def merged_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -148,11 +138,11 @@ def validate_settings(master_config: object) -> None:
 
     Raises:
         ConfigError: The trainer is not Megatron, `recompute_kv_cache_after_weight_updates` contradicts the KV cache
-            mode, or the layout is invalid. The message lists every problem.
+            mode, an option is not supported, or the layout is invalid. The message lists every problem.
     """
     problems = []
-    policy = _entry(master_config, "policy")
-    recomputes = bool(_entry(master_config, "grpo", "async_grpo", "recompute_kv_cache_after_weight_updates"))
+    policy = entry(master_config, "policy")
+    recomputes = bool(entry(master_config, "async_rl", "recompute_kv_cache_after_weight_updates"))
     training, generation = policy.get("megatron_cfg") or {}, policy.get("generation") or {}
     if not training.get("enabled"):
         problems.append("generation by Megatron needs the Megatron trainer: megatron_cfg.enabled is not set")
@@ -163,14 +153,10 @@ def validate_settings(master_config: object) -> None:
             f"recompute_kv_cache_after_weight_updates={recomputes} disagrees with kv_cache_management_mode={mode!r}: "
             "set it to True if and only if the mode is 'recompute'"
         )
+    if entry(master_config, "async_rl", "generation_fleet_health", "enabled"):
+        problems.append(NO_FLEET_HEALTH)
+    problems += problems_of(translate, policy)
     raise_if(problems + problems_of(merged_megatron_cfg, {"megatron_cfg": training, "generation": generation}))
-
-
-def _entry(config: Any, *path: str) -> Any:
-    """Return the value at a `path` of nested keys or attributes in `config`, or None if one of them is missing."""
-    for name in path:
-        config = config.get(name) if isinstance(config, Mapping) else getattr(config, name, None)
-    return config
 
 
 def problems_of(check: Callable[[Any], Any], config: Any) -> list[str]:
@@ -189,24 +175,15 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
         device: "cuda" or "cpu".
         world_size: Number of rollout ranks. If None, `generation.num_rollout_cells` sets the number of cells.
     """
-    generation = config["generation"]
-    options = dict(generation.get("mcore_generation_config") or {})
-    colocate = is_colocated(config)
-    engine = {name: value for name, value in options.items() if name in _ENGINE and value is not None}
-    if engine.get("num_cuda_graphs") == -1:  # megatron-core's value for its default.
-        del engine["num_cuda_graphs"]
-    if (length := options.get("max_model_len") or config.get("max_total_sequence_length")) is not None:
-        engine.setdefault("max_sequence_length", length)
-    if (precision := config.get("precision")) is not None:
-        engine.setdefault("dtype", precision)
-    known = _ENGINE | _LAYOUT | _SERVER | _TRANSLATED | {*_EXPERTS} | set(config["megatron_cfg"])
-    if unread := sorted(set(options) - known):
+    settings, colocate = translate(config), is_colocated(config)
+    if unread := without_effect(config):
         logger.warning("mcore_generation_config: %s have no effect on rollout cells", ", ".join(unread))
-    transport, backend = generation.get("refit_transport"), None
-    if transport is None and options.get("refit_backend") and not colocate:
-        transport = "mcore"  # Only this transport has a choice of backend.
-    if transport == "mcore":
-        backend = options.get("refit_backend") or "gloo"
+    if settings["engine"].get("num_cuda_graphs") == -1:  # megatron-core's value for its default.
+        del settings["engine"]["num_cuda_graphs"]
+    if colocate and settings["rollout"].get("refit_transport") == "mcore":
+        settings["rollout"].setdefault("refit_backend", "gloo")  # Only a group with dedicated cells would use it.
+    if world_size is not None:
+        settings["rollout"].pop("num_rollout_cells", None)
     effective = effective_megatron_cfg(config)
     layout = layout_of(effective)
     if (ranks := _expert_ranks(effective)) > layout.tensor_model_parallel_size:
@@ -214,15 +191,11 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
         layout = replace(layout, tensor_model_parallel_size=ranks)
     return RolloutConfig(
         layout=layout,
-        engine=EngineConfig.for_device(device, **engine),
+        engine=EngineConfig.for_device(device, **settings["engine"]),
         train_layout=layout_of(config["megatron_cfg"]) if colocate else None,
         colocate=colocate,
         rollout_num_gpus=world_size,
-        num_rollout_cells=generation.get("num_rollout_cells") if world_size is None else None,
-        expose_http=bool(options.get("expose_http_server", False)),
-        refit_transport=transport,
-        refit_backend=backend,
-        **{name: options[name] for name in _SERVER if name in options},
+        **settings["rollout"],
     )
 
 
@@ -241,12 +214,9 @@ def config_of(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> Rollou
 
 def sampling_of(config: Mapping[str, Any]) -> SamplingParams:
     """Return the configured default sampling parameters, or raise ConfigError if they are invalid."""
-    generation = config["generation"]
-    names = ("temperature", "top_p", "top_k", "max_new_tokens", "ignore_eos")
-    chosen = {name: generation[name] for name in names if generation.get(name) is not None}
-    stop, stop_ids = generation.get("stop_strings"), generation.get("stop_token_ids")
+    chosen = translate(config)["sampling"]
     try:
-        return SamplingParams(**chosen, stop=stop, stop_token_ids=stop_ids)  # type: ignore[arg-type]
+        return SamplingParams(**chosen)
     except ValueError as error:
         raise ConfigError([f"generation: {error}"]) from None
 
@@ -298,16 +268,13 @@ class PortHolder(HeldPort):
 
 
 def reserve_http_server_addresses(
-    cluster: Cluster,
-    policy_config: RolloutConfig | Mapping[str, Any] | None = None,
-    *,
-    config: RolloutConfig | Mapping[str, Any] | None = None,
+    cluster: Cluster, config: RolloutConfig | Mapping[str, Any]
 ) -> tuple[list[str], dict[int, int], list[Any]]:
     """Reserve an HTTP address for each cell before any rollout process starts.
 
     Args:
         cluster: The resources of the rollout cells. Its placement groups are reserved if necessary.
-        policy_config, config: Two names for a `RolloutConfig` or a NeMo RL policy configuration.
+        config: A `RolloutConfig` or a NeMo RL policy configuration.
 
     Returns:
         (base URLs, {leader rank: port}, holder actors), in cell order. The caller must `ray.kill` the holders once the
@@ -317,8 +284,6 @@ def reserve_http_server_addresses(
         TimeoutError: The reservation took longer than `timeouts.reserve_s`.
         ConfigError: Clients could not reach the configured `host`.
     """
-    if (config := config or policy_config) is None:
-        raise TypeError("reserve_http_server_addresses needs config")
     config = config_of(cluster, config)
     remote = ray.remote(num_cpus=0, max_restarts=0)(PortHolder)
     leaders = [cell[0] for cell in places_of(cluster, config)]

@@ -8,18 +8,22 @@ import subprocess
 import sys
 from pathlib import Path
 
-SOURCE = "nemo_rl/models/generation/megatron/megatron_generation.py"
+#: The class and its base class, which comes first.
+SOURCES = {
+    "GenerationInterface": "nemo_rl/models/generation/interfaces.py",
+    "MegatronGeneration": "nemo_rl/models/generation/megatron/megatron_generation.py",
+}
 
 
-def signatures(source: str) -> dict[str, list[str]]:
-    """Return each method's argument names, without self, cls, variadic arguments, __init__ and __del__."""
-    found = {}
-    for node in ast.parse(source).body:
-        if isinstance(node, ast.ClassDef) and node.name == "MegatronGeneration":
-            for method in node.body:
-                if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef) and not method.name.startswith("__"):
-                    named = [a.arg for a in (*method.args.args, *method.args.kwonlyargs)]
-                    found[method.name] = [name for name in named if name not in ("self", "cls")]
+def signatures(source: str, name: str) -> dict[str, list[str] | None]:
+    """Return the argument names of each public method of a class, with "**" for any keyword. A property has None."""
+    [body] = [node.body for node in ast.parse(source).body if isinstance(node, ast.ClassDef) and node.name == name]
+    found: dict[str, list[str] | None] = {}
+    for method in body:
+        if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef) and not method.name.startswith("_"):
+            named = [a.arg for a in (*method.args.args, *method.args.kwonlyargs) if a.arg not in ("self", "cls")]
+            is_property = "property" in map(ast.unparse, method.decorator_list)
+            found[method.name] = None if is_property else named + ["**"] * bool(method.args.kwarg)
     return found
 
 
@@ -27,7 +31,10 @@ def main(checkout: str) -> None:
     def git(*command: str) -> str:
         return subprocess.run(["git", "-C", checkout, *command], check=True, capture_output=True, text=True).stdout
 
-    table = {"revision": git("rev-parse", "HEAD").strip(), "methods": signatures(git("show", f"HEAD:{SOURCE}"))}
+    members: dict[str, list[str] | None] = {}
+    for name, path in SOURCES.items():
+        members |= signatures(git("show", f"HEAD:{path}"), name)
+    table = {"revision": git("rev-parse", "HEAD").strip(), "members": members}
     Path(__file__).with_suffix(".json").write_text(json.dumps(table, indent=1) + "\n")
 
 

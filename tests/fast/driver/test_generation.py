@@ -24,6 +24,7 @@ from generation_support import WAIT_S, actor, batch, config, local_ray, model_wi
 from openai import BadRequestError, OpenAI
 from router_support import healthy, metric, sglang_router
 from tiny_models import greedy, load_reference, logprobs, random_prompts
+from transformers import TopKLogitsWarper, TopPLogitsWarper
 
 from megatron_rollout.driver.dispatch import StaticRouter
 from megatron_rollout.generation import CellState, GenerationFailed, IllegalState, State
@@ -290,6 +291,25 @@ def test_workers_and_liveness(generation: MegatronGeneration) -> None:
 def client(generation: MegatronGeneration) -> OpenAI:
     assert len(generation.dp_openai_server_base_urls) == CELLS
     return OpenAI(base_url=generation.dp_openai_server_base_urls[2], api_key="none", timeout=WAIT_S, max_retries=0)
+
+
+@pytest.mark.parametrize(("top_k", "top_p"), [(3, 1.0), (1, 1.0), (-1, 0.9), (20, 0.5)])
+def test_logprobs_come_after_top_k_and_top_p(
+    generation: MegatronGeneration, client: OpenAI, reference: Any, top_k: int, top_p: float
+) -> None:
+    prompt, sampling = [5, 9, 30], dict(temperature=0.7, top_p=top_p)
+    output = generation.generate(batch([prompt], **sampling, top_k=top_k))
+    model, extra = client.models.list().data[0].id, {"top_k": top_k, "ignore_eos": True}
+    (served,) = client.completions.create(model=model, prompt=prompt, **sampling, logprobs=0, extra_body=extra).choices
+    for tokens, found in (
+        (response(output, 0), output["logprobs"][0, len(prompt) :].tolist()),
+        (served.generation_token_ids, served.logprobs.token_logprobs),  # type: ignore[attr-defined]
+    ):
+        logits = reference(torch.tensor([prompt + tokens])).logits[0, len(prompt) - 1 : -1] / 0.7
+        if top_k > 0:
+            logits = TopKLogitsWarper(top_k)(None, logits)
+        expected = TopPLogitsWarper(top_p)(None, logits).log_softmax(-1)[range(len(tokens)), tokens]
+        assert len(found) >= 12 and found == pytest.approx(expected.tolist(), abs=1e-4)
 
 
 def test_the_openai_client_talks_to_a_real_cell(client: OpenAI, reference: Any) -> None:

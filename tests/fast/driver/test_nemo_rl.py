@@ -61,7 +61,7 @@ def _said(generation: Generation, cell: int) -> Any:
 
 def test_rollout_ranks_follow_the_trainer_ranks() -> None:
     generation = Generation()
-    assert generation.uses_native_refit and generation.preinit_nvshmem_collective() == []
+    assert generation.preinit_nvshmem_collective() == []
     assert len(generation.init_collective("host", 1, 8, train_world_size=4)) == 2
     for cell, rank in ((0, 0), (2, 2)):
         command, arguments = _said(generation, cell)
@@ -176,35 +176,29 @@ def test_aborted_rows_resume_with_any_column_container(kind: Any) -> None:
     assert (rows, again.prompt_ids, list(rest["label"])) == ([1], (2,), [8])
 
 
-#: Added in a NeMo RL revision that is newer than the table.
-LATER = {
-    "frontend_ranks": ["cluster", "config"],
-    "reserve_http_server_addresses": ["cluster", "policy_config"],
-    "set_rollout_weight_version": ["version"],
-    "setup_token_capture": ["dp_cfg", "staging_partition", "capture_media", "top_logprobs"],
-    "shard_liveness_ref": ["shard_idx"],
-    "validate_settings": ["master_config"],
-    "verify_served_addresses": ["served_urls", "reserved_urls"],
-}
-
-
-def test_every_call_has_the_names_and_arguments_of_nemo_rl() -> None:
+def test_every_member_has_the_name_and_arguments_of_nemo_rl() -> None:
     """Run `nemo_rl_signatures.py` to regenerate the table."""
     table = json.loads(Path(__file__).with_name("nemo_rl_signatures.json").read_text())
-    assert len(table["revision"]) == 40 and len(table["methods"]) > 15
-    for name, arguments in (table["methods"] | LATER).items():
-        ours = [p for p in inspect.signature(getattr(MegatronGeneration, name)).parameters if p != "self"]
-        assert ours[: len(arguments)] == arguments, name
+    assert len(table["revision"]) == 40 and len(table["members"]) > 45
+    for name, arguments in table["members"].items():
+        member = getattr(MegatronGeneration, name)
+        assert callable(member) == (arguments is not None), name
+        if arguments is not None:
+            parameters = list(inspect.signature(member).parameters.values())
+            ours = ["**" if p.kind is p.VAR_KEYWORD else p.name for p in parameters if p.name != "self"]
+            named = [argument for argument in arguments if argument != "**"]
+            assert ours[: len(named)] == named and set(arguments) <= set(ours), name
 
 
-def test_validate_settings_accepts_a_master_config() -> None:
-    generation = {"mcore_generation_config": {"kv_cache_management_mode": "recompute"}}
-    settings: dict[str, Any] = {"policy": {"megatron_cfg": {"enabled": True}, "generation": generation}}
-    settings["grpo"] = {"async_grpo": {"recompute_kv_cache_after_weight_updates": True}}
-    MegatronGeneration.validate_settings(settings)
-    del settings["grpo"]
-    with pytest.raises(ConfigError, match="if and only if the mode is 'recompute'"):
-        MegatronGeneration.validate_settings(settings)
+@pytest.mark.parametrize("transport", [None, "mcore", "nccl_reshard"])
+def test_the_refit_is_native_only_where_it_is_in_nemo_rl(transport: str | None) -> None:
+    native = transport == "mcore"
+    assert Generation(refit_transport=transport, refit_backend="gloo" if native else None).uses_native_refit == native
+
+
+def test_a_pause_that_would_not_keep_the_requests_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"mode must be one of \['in_place'\], got 'abort'"):
+        Generation().pause_generation("abort")
 
 
 def test_waking_colocated_cells_copies_the_trainer_weights(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -80,12 +80,16 @@ def test_the_master_configuration_may_be_a_pydantic_model() -> None:
     class Section(BaseModel, extra="allow"):
         pass
 
-    grpo = Section(async_grpo=Section(recompute_kv_cache_after_weight_updates=True))
+    async_rl = Section(recompute_kv_cache_after_weight_updates=True)
     MegatronGeneration.validate_settings(
-        Section(policy=layouts({}, {"kv_cache_management_mode": "recompute"}), grpo=grpo)
+        Section(policy=layouts({}, {"kv_cache_management_mode": "recompute"}), async_rl=async_rl)
     )
     with pytest.raises(ConfigError, match="if and only if the mode is 'recompute'"):
-        MegatronGeneration.validate_settings(Section(policy=layouts({}), grpo=grpo))
+        MegatronGeneration.validate_settings(Section(policy=layouts({}), async_rl=async_rl))
+    policy = layouts({"fp4_cfg": Section(enabled=True)}) | {"router_replay": Section(enabled=False)}
+    async_rl = Section(generation_fleet_health=Section(enabled=True))
+    problems = problems_of(validate_settings, Section(policy=policy, async_rl=async_rl))
+    assert [line.split()[0] for line in problems] == ["async_rl.generation_fleet_health", "policy.megatron_cfg.fp4_cfg"]
 
 
 def test_what_the_cells_cannot_do_for_nemo_rl_is_refused(tmp_path) -> None:
@@ -96,6 +100,9 @@ def test_what_the_cells_cannot_do_for_nemo_rl_is_refused(tmp_path) -> None:
         MegatronGeneration(
             layouts({}), cluster=print, hf_checkpoint=str(tmp_path), weights_path="step_3/policy/weights"
         )
+    with pytest.raises(ConfigError, match="so does pretrained_checkpoint"):
+        config = layouts({}) | {"pretrained_checkpoint": {"path": "iter_0000003", "format": "megatron_lm"}}
+        MegatronGeneration(config, cluster=print, hf_checkpoint=str(tmp_path))
     with pytest.raises(ValueError, match="no tokens would reach its partition 'staging'"):
         MegatronGeneration.setup_token_capture(None, {"enabled": True, "impl": "transfer_queue"}, "staging")
 
@@ -150,7 +157,7 @@ def test_nvlink_span_covers_context_parallelism_and_both_layouts() -> None:
 )
 def test_kv_mode_and_recompute_flag_must_agree(mode: str | None, recompute: bool, ok: bool) -> None:
     policy = layouts({}, {} if mode is None else {"kv_cache_management_mode": mode})
-    settings = {"policy": policy, "grpo": {"async_grpo": {"recompute_kv_cache_after_weight_updates": recompute}}}
+    settings = {"policy": policy, "async_rl": {"recompute_kv_cache_after_weight_updates": recompute}}
     if ok:
         validate_settings(settings)
         return
@@ -160,8 +167,8 @@ def test_kv_mode_and_recompute_flag_must_agree(mode: str | None, recompute: bool
 
 def test_validate_settings_requires_megatron_and_lists_all_problems() -> None:
     policy = {"generation": {"mcore_generation_config": {CP: 2}}}
-    grpo = {"async_grpo": {"recompute_kv_cache_after_weight_updates": True}}
-    problems = problems_of(validate_settings, {"policy": policy, "grpo": grpo})
+    async_rl = {"recompute_kv_cache_after_weight_updates": True}
+    problems = problems_of(validate_settings, {"policy": policy, "async_rl": async_rl})
     assert len(problems) == 3 and "megatron_cfg.enabled" in problems[0]
 
 
@@ -201,7 +208,7 @@ def test_colocated_cells_get_their_weights_from_the_trainer() -> None:
 
 
 def test_configured_refit_backend_reaches_the_cells() -> None:
-    policy = policy_config()
+    policy = policy_config(refit_transport="mcore")
     policy["generation"]["mcore_generation_config"]["refit_backend"] = "nccl"
     config = rollout_config(policy, device="cpu", world_size=2)
     assert (config.refit_transport, config.refit_backend) == ("mcore", "nccl")
@@ -211,10 +218,53 @@ def test_configured_refit_backend_reaches_the_cells() -> None:
 
 def test_ignored_options_are_named_in_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     config = policy_config()
-    config["generation"]["mcore_generation_config"]["unified_memory_level"] = 1
+    config["generation"]["mcore_generation_config"]["num_speculative_tokens"] = 2
     with caplog.at_level(logging.WARNING):
         rollout_config(config, device="cpu", world_size=8)
-    assert "unified_memory_level have no effect" in caplog.text
+    assert "num_speculative_tokens have no effect" in caplog.text
+
+
+FP8 = {"enabled": True, "fp8": "e4m3", "fp8_recipe": "mxfp8"}
+OVERRIDES = "generation.mcore_generation_config"
+
+
+@pytest.mark.parametrize(
+    ("name", "on", "off"),
+    [
+        (f"{OVERRIDES}.fp8_cfg", FP8, FP8 | {"enabled": False}),
+        (f"{OVERRIDES}.mamba_inference_ssm_states_dtype", "bfloat16", "float32"),
+        (f"{OVERRIDES}.moe_router_group_topk", 2, None),
+        (f"{OVERRIDES}.of_a_later_release", 1, 0),
+        ("megatron_cfg.fp8_cfg", FP8, {"enabled": False}),
+        ("megatron_cfg.zero_train_gen_mismatch", True, False),
+        ("megatron_cfg.fp32_lm_head", True, False),
+        ("megatron_cfg.peft", {"enabled": True, "dim": 8}, {"enabled": False, "dim": 8}),
+        ("megatron_cfg.model_overrides", {"rotary_base": 10}, {}),
+        ("megatron_cfg.moe_router_enable_expert_bias", False, True),
+        ("generation.bad_words", ["a"], []),
+        ("hf_config_overrides", {"rope_scaling": {"rope_type": "yarn"}}, {}),
+        ("router_replay", {"enabled": True}, {"enabled": False}),
+        ("quant_cfg", "NVFP4_DEFAULT_CFG", None),
+    ],
+)
+def test_an_option_that_changes_the_numbers_is_refused_while_it_is_enabled(name: str, on: Any, off: Any) -> None:
+    config = section = policy_config()
+    *path, key = name.split(".")
+    for part in path:
+        section = section[part]
+    section[key] = on
+    [problem] = problems_of(MegatronGeneration, config, cluster=nobody)
+    assert problem.startswith(f"policy.{name} is {on!r}, but rollout cells")
+    section[key] = off
+    own, plain = (rollout_config(one, device="cpu", world_size=2) for one in (config, policy_config()))
+    assert own == plain
+
+
+def test_generation_may_turn_off_what_only_the_trainer_uses() -> None:
+    config = layouts({"fp8_cfg": FP8, "cuda_graph_impl": "none", "attention_backend": "fused"})
+    assert f"or override it in policy.{OVERRIDES}" in problems_of(validate_settings, {"policy": config})[0]
+    config["generation"]["mcore_generation_config"]["fp8_cfg"] = {"enabled": False}
+    assert rollout_config(config, device="cpu", world_size=1).engine == EngineConfig.for_device("cpu")
 
 
 # -- constructor ----------------------------------------------------------------------------------------------
