@@ -339,7 +339,7 @@ async def fully_async(stack, patches):
     http.init_http_client(args := stack.args(sglang_server_concurrency=2))
     stack.script.turns, buffer = [RIGHT], SimpleNamespace(get_samples=groups, add_samples=len)
     found = await asyncio.to_thread(own.generate_rollout_fully_async, args, 0, buffer)
-    own._stop_global_worker()
+    await asyncio.to_thread(buffer.consumers["fully_async"].close)
     return outcomes(getattr(found, "samples", found))
 
 

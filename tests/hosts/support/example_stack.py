@@ -229,6 +229,7 @@ class Stack:
         own |= dict(
             sglang_speculative_algorithm=None, sglang_router_policy=None, n_samples_per_prompt=2, rm_type="math"
         )
+        own |= dict(sglang_incremental_streaming_output=False, rollout_external=False)
         args = argparse.Namespace(**self.defaults | own | options)
         self.script.experts = args.use_rollout_routing_replay
         return args
