@@ -60,13 +60,19 @@ def _parser_tables(title: str, parser: argparse.ArgumentParser, described: set[s
 
 def rejected_options() -> Iterator[str]:
     """Yield the lines of the lists of rules, with one item for the options that have the same remedy."""
+    from trainer_hooks.frameworks.adapter import adapter_of, release_folders
     from trainer_hooks.frameworks.options.rules import RULES
 
-    for feature in dict.fromkeys(feature for feature, _ in RULES):
+    adapters = [adapter_of(*release) for release in reversed(release_folders())]
+    tables = {"all frameworks": RULES}
+    for adapter in adapters:  # The releases of a framework may share one table.
+        if not any(table is adapter.rules for table in tables.values()):
+            tables[" and ".join(other.release for other in adapters if other.rules is adapter.rules)] = adapter.rules
+    for feature in dict.fromkeys(feature for table in tables.values() for feature in table):
         yield f"\n## With `{feature}`"
-        for framework, title in {"": "both frameworks", "slime": "slime", "miles": "Miles"}.items():
+        for title, table in tables.items():
             flags: dict[str, list[str]] = {}
-            for rule in RULES.get((feature, framework), ()):
+            for rule in table.get(feature, ()):
                 allowed = " or ".join(f"`{value}`" for value in rule.allowed)
                 flags.setdefault(rule.remedy, []).append(f"`{rule.flag}`" + (allowed and f" except {allowed}"))
             if flags:
@@ -100,7 +106,12 @@ def inventory() -> dict[Path, list[str]]:
 
 def patches() -> Iterator[str]:
     """Yield the lines of the patch inventory."""
-    yield ""
+    from trainer_hooks.frameworks.adapter import adapter_of, release_folders
+
+    yield "\nEach adapter lists the framework's functions that it wraps, replaces or overrides in one table:\n"
+    for adapter in (adapter_of(*release) for release in reversed(release_folders())):
+        yield f"- [{adapter.release}](../../{adapter.targets.__module__.replace('.', '/')}.py)"
+    yield "\nThese files have the other patches:\n"
     for path, targets in sorted(inventory().items()):
         if names := ", ".join(dict.fromkeys(f"`{target}`" for target in targets)):
             source = path.relative_to(DOCS.parent).as_posix()

@@ -38,8 +38,8 @@ from slime.utils import arguments
 
 from tests.chaos.testbed.job import make_job, options
 from tests.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
-from trainer_hooks.slime import FRAMEWORK
 
 PROMPT_TOKENS = 6
 
@@ -186,7 +186,7 @@ def parse(job: Path, case: Namespace, ahead: int) -> Namespace:
     given += ["--custom-generate-function-path", f"{__name__}.episode"] * case.agents
     argv = ["train.py", *options(job, *live_options(job), *given, generates=True)]
     with mock.patch.object(sys, "argv", argv), mock.patch.object(arguments, "parse_args", arguments.parse_args):
-        install(FRAMEWORK)
+        install(installed_adapter("slime"))
         with contextlib.redirect_stdout(io.StringIO()):
             return Namespace(
                 **vars(arguments.parse_args()) | {"sglang_enable_deterministic_inference": True}, case=case

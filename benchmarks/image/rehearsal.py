@@ -17,7 +17,6 @@ from types import ModuleType
 from benchmarks import ROOT
 from benchmarks.image.jobs import Image, Job, Unusable
 from megatron_rollout.patches import Original, patch, wrapper_of
-from trainer_hooks.frameworks.settings import option
 
 _ON_CPU = "--distributed-backend gloo --attention-backend auto --no-persist-layer-norm"
 #: What every job would import beyond the testbed's usual libraries.
@@ -98,7 +97,7 @@ def _patch_actor(args: Namespace) -> None:
     # The fake of Transformer Engine's kernels has set these in the fork server, whose variables a fork loses.
     os.environ.update(NVTE_MASKED_SOFTMAX_FUSION="0", NVTE_TORCH_COMPILE="0", TRITON_INTERPRET="1")
     args.moe_permute_fusion = False  # Its Triton kernels have no fake.
-    if option(args, "true_on_policy"):
+    if vars(args).get("true_on_policy"):
         from interpreted_kernels import use_interpreter
 
         use_interpreter()

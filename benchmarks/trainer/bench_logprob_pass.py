@@ -86,7 +86,7 @@ def scorers() -> dict[str, Callable[..., Any]]:
         logits.untyped_storage().resize_(0)  # In the trainer, nothing refers to them after the cast.
         return losses.get_log_probs_and_entropy(copy, **options)
 
-    return {"slime": slime, "ours": functools.partial(Scores(losses).select, losses.get_log_probs_and_entropy)}
+    return {"slime": slime, "ours": functools.partial(Scores().select, losses.get_log_probs_and_entropy)}
 
 
 def measure(head: Head, functions: dict[str, Callable[..., Any]], name: str) -> dict[str, Any]:

@@ -17,10 +17,13 @@ import pytest
 # Failed assertions in the support modules then show their values. This must precede the import of those modules.
 pytest.register_assert_rewrite(*(path.stem for path in (Path(__file__).parent / "support").glob("*.py")))
 
+import fake_framework
 import httpx
 from dist_utils import RankPool
 from hypothesis import HealthCheck, settings
 from tiny_models import Checkpoints
+
+from trainer_hooks.frameworks.adapter import use_adapter
 
 # By default, Hypothesis fails an example after 200 ms and httpx a request after 5 s. A busy machine exceeds both.
 settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -37,6 +40,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Start with the whole jobs, so that no worker is left alone with one at the end."""
     items.sort(key=lambda item: item.path.name != "test_main_job.py")
     _leave_out_long_tests(config, items)
+
+
+def pytest_runtest_setup() -> None:
+    use_adapter(fake_framework.SLIME)  # An earlier test may have chosen another.
 
 
 def pytest_collection_finish() -> None:

@@ -1,6 +1,5 @@
 """What the framework's real parser and script load and save, for commands that once lost a model or trained another."""
 
-import importlib
 import json
 import multiprocessing
 import subprocess
@@ -22,6 +21,7 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
+from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.settings import Settings
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(4 * LIMIT_
 
 def _parse(words):
     sys.argv = ["train.py", *words]
-    install(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK)
+    install(installed_adapter(FRAMEWORK))
     try:
         args = framework_module("utils.arguments").parse_args()
     except ConfigError as refusal:

@@ -85,7 +85,7 @@ def unasked_with(job, more):
     for flag in ("--rollout-kv-cache-gb", "--rollout-max-requests"):
         del live[live.index(flag) : live.index(flag) + 2]
     sys.argv = ["train.py", *options(job, *live, "--rollout-backend", "megatron", *more.split(), generates=True)]
-    install(scripts.LAUNCHER.FRAMEWORK)
+    install(scripts.ADAPTER)
     return unasked(framework_module("utils.arguments").parse_args())
 
 

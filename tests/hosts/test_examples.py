@@ -93,7 +93,7 @@ def test_example(stack, monkeypatch, case, router, outcomes, calls, death):
 @pytest.mark.only(MILES)
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_a_session_waits_for_a_server_or_is_aborted(stack, monkeypatch, comes_back):
-    monkeypatch.setattr("trainer_hooks.frameworks.miles.sessions._NO_SERVER_S", 60 if comes_back else 0.5)
+    monkeypatch.setattr("trainer_hooks.frameworks.miles_0_1.sessions._NO_SERVER_S", 60 if comes_back else 0.5)
     stack.begin("miles", Script("between"))
     stack.loop.call_soon_threadsafe(stack.taps[1].die)
 

@@ -123,7 +123,7 @@ def without_cells(job, more, *, size=1, rollouts=range(ROLLOUTS), prepare=lambda
     with Harness(job, *options, add=add_launcher_arguments) as host:
         host.args.start_rollout_id = None  # As in a resume, the driver learns it from the ranks.
         prepare(host.args)
-        use_lean_steps(FRAMEWORK, host.args)
+        use_lean_steps(host.args)
         host.worlds = [World(Counting, host.args, size, host.log, "actor")]
         without_failures(answers(host.worlds))
         for rollout in rollouts:
@@ -250,9 +250,7 @@ def test_the_weights_are_equal_to_the_bit_and_the_announced_work_is_omitted(requ
     size = 2 if case == "pp" else 1
     announced = []
     expected = without_cells(job, more, size=size)
-    found, _ = in_cells(
-        job, tmp_path, more, size=size, prepare=lambda args: announced.append(needs_of(FRAMEWORK, args))
-    )
+    found, _ = in_cells(job, tmp_path, more, size=size, prepare=lambda args: announced.append(needs_of(args)))
     assert largest_difference(expected, found) == 0
     assert_same_meaning(expected, found)
     (needs,) = announced
@@ -309,7 +307,7 @@ def interpret(args):
 
 def make_exact(args):
     for hook in (f"{__name__}.interpret", "trainer_hooks.frameworks.rank.on_policy.patch_actor"):
-        add_init_hook(FRAMEWORK, args, hook)
+        add_init_hook(args, hook)
 
 
 @slow

@@ -29,7 +29,7 @@ ROUTER_OWN = """host port prometheus_host prometheus_port worker_urls log_level 
 
 def parsed(job, more):
     sys.argv = ["train.py", *options(job, *live_options(job), *SCRIPT.split(), *more.split(), generates=True)]
-    install(scripts.LAUNCHER.FRAMEWORK)
+    install(scripts.ADAPTER)
     return framework_module("utils.arguments").parse_args()
 
 

@@ -39,6 +39,7 @@ from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
+from trainer_hooks.frameworks.adapter import installed_adapter
 
 ROLLOUTS, KILLED_AFTER = 4, 1
 
@@ -246,7 +247,7 @@ def test_a_second_model_is_served(tmp_path: Path) -> None:
 
 @pytest.mark.only("slime")
 def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> None:
-    from trainer_hooks.slime import problems
+    problems = installed_adapter("slime").rollout_problems
 
     (config := tmp_path / "config.yaml").write_text("""
         sglang:
@@ -270,7 +271,7 @@ def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> 
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     """When one of a cell's two engines dies, the other must not wait for its bucket until the timeout."""
     from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
-    from trainer_hooks.frameworks.slime.actor import SlimeRank
+    from trainer_hooks.frameworks.slime_0_4.actor import SlimeRank
 
     store, limit = dist.HashStore(), timedelta(seconds=LIMIT_S)
     with ThreadPoolExecutor(2) as pool:

@@ -42,7 +42,7 @@ def may_name_a_path(action):
 def parse(monkeypatch, job, *more):
     arguments = framework_module("utils.arguments")
     monkeypatch.setattr(sys, "argv", ["train.py", *options(job, *live_options(job), *more, generates=True)])
-    return parse_into_scratch(arguments, lambda: arguments.parse_args(add_launcher_arguments))
+    return parse_into_scratch(lambda: arguments.parse_args(add_launcher_arguments))
 
 
 def real_outputs(real, job):

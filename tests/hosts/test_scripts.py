@@ -13,12 +13,17 @@ from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
 from tests.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.releases.miles_version import has_command_backends
+from trainer_hooks.frameworks.adapter import installed_adapter
 
 ROOT = Path(framework_module("utils").__path__[0]).parents[1]
 STARTER = {
     "slime": ["examples/geo3k_vlm_multi_turn/run_geo3k_vlm_multi_turn.py"],
-    "miles": ["scripts/run_qwen3_4b.py", *["train"] * has_command_backends(), "--num-nodes", "2"],
+    "miles": [
+        "scripts/run_qwen3_4b.py",
+        *["train"] * (installed_adapter("miles").release != "Miles v0.1.0"),
+        "--num-nodes",
+        "2",
+    ],
 }[FRAMEWORK]
 
 

@@ -21,7 +21,7 @@ def test_a_server_that_hangs_in_an_update_is_stopped_and_costs_no_cell(dense, tm
     from trainer_hooks.frameworks.driver import pool
 
     if FRAMEWORK == "miles":
-        monkeypatch.setattr("trainer_hooks.frameworks.miles.cells.wants_megatron", lambda args: True)
+        monkeypatch.setattr("trainer_hooks.frameworks.miles_0_1.cells.wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     monkeypatch.setattr(timeouts, "MARGIN_S", 12.0)
     engines = [HangingEngine(tmp_path / str(number)) for number in range(2)]

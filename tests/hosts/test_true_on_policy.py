@@ -25,7 +25,6 @@ from worlds import Harness, TrainActor, World, answers, call, distance, tracking
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.job import options as local_layers
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import iter_events
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training
@@ -234,8 +233,8 @@ class Recording(TrainActor):
 def exact_arguments(args, *options):
     given = ["--true-on-policy", "--rollout-backend", "megatron", *options]
     vars(args).update(vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args(given)))
-    use_exact_training(FRAMEWORK, args)
-    use_rope_scaling(FRAMEWORK, installed(), args)
+    use_exact_training(args)
+    use_rope_scaling(installed(), args)
 
 
 @contextlib.contextmanager
@@ -338,7 +337,7 @@ def test_without_the_option_the_trainer_has_the_logprobs_of_transformers(tmp_pat
     for launcher in (False, True):
         with Harness(job, *options.split(), options=command) as host:
             if launcher:
-                use_rope_scaling(FRAMEWORK, installed(), host.args)
+                use_rope_scaling(installed(), host.args)
             host.start(actor=Recording)
             call(host.worlds, "train", 0, host.batch(0, dp_size=1))
             ((recorded,),) = call(host.worlds, "recorded")

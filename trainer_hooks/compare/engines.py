@@ -19,6 +19,8 @@ from trainer_hooks.frameworks.servers.drafts import makes_ngram_drafts
 
 SGLANG, MEGATRON = "sglang", "megatron"
 #: What slime gives every server and its router, as far as it matters here.
+#: The options that turn off our n-gram drafts. A comparison has only those that its command line gives.
+_DRAFTS_ON = dict.fromkeys(("no_rollout_drafts", "deterministic", "sglang_enable_deterministic_inference"), False)
 _SERVER_FLAGS = ("--host", "127.0.0.1", "--trust-remote-code", "--skip-server-warmup", "--enable-metrics")
 _ROUTER_FLAGS = (
     *("--host", "127.0.0.1", "--prometheus-host", "127.0.0.1", "--log-level", "warn"),
@@ -198,7 +200,7 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
         router_flags=_without_prefix("--router-", _routing(args, passed)),
         concurrency=servers * args.sglang_server_concurrency,
         script_options=script_options,
-        ngram_drafts=kind == MEGATRON and makes_ngram_drafts(args),
+        ngram_drafts=kind == MEGATRON and makes_ngram_drafts(argparse.Namespace(**_DRAFTS_ON | vars(args))),
     )
 
 

@@ -73,6 +73,8 @@ def _drops_late_groups(args: argparse.Namespace, others: Options, batch: int, ha
         partial_rollout="--partial-rollout" in others,
         max_rollouts_ahead=others.get("--max-rollouts-ahead", ["0"]) != ["0"],
         fully_async="--fully-async" in others,
+        max_weight_staleness=None,
+        rollout_submission_granularity=None,
     )
     return bool(option_dropping_late_groups(run))
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from trainer_hooks.frameworks.releases.needs import Feature
 from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, backend_mismatch, dotted
+from trainer_hooks.frameworks.targets import Feature
 
 OK, WARNING, ERROR = "ok", "warning", "error"
 Facts = Mapping[str, Any]
@@ -81,17 +81,16 @@ def check_framework(facts: Facts) -> Iterator[Finding]:
 
 def _check_features(facts: Facts) -> Iterator[Finding]:
     """Report each feature. If the launcher refuses the engine or cells, that is only a warning while the other works."""
-    obstacles = facts.get("obstacles", {})
-    has_one = not (facts["rollouts"] and facts["cells"])
-    for subject, feature in (("rollouts", Feature.ROLLOUTS), ("cells", Feature.CELLS)):
-        level = WARNING if has_one and obstacles.get(feature) else ERROR
-        yield _outcome(subject, facts[subject], f"the patches for {feature} apply", _VERSIONS, level)
-    if (exact := facts.get("true_on_policy")) is not None:
-        yield _outcome("on-policy", exact, f"the patches for {Feature.ON_POLICY} apply", _VERSIONS, WARNING)
-    if not obstacles:
-        return
-    for subject, feature in (("low memory", Feature.LOW_MEMORY), ("ahead", Feature.AHEAD)):
-        yield _outcome(subject, obstacles[feature], f"it has what {feature} needs", _VERSIONS, WARNING)
+    obstacles = facts["obstacles"]
+    main_level = ERROR if obstacles[Feature.ROLLOUTS] and obstacles[Feature.CELLS] else WARNING
+    for subject, feature, level in (
+        ("rollouts", Feature.ROLLOUTS, main_level),
+        ("cells", Feature.CELLS, main_level),
+        ("on-policy", Feature.ON_POLICY, WARNING),
+        ("low memory", Feature.LOW_MEMORY, WARNING),
+        ("ahead", Feature.AHEAD, WARNING),
+    ):
+        yield _outcome(subject, obstacles[feature], f"it has what {feature} needs", _VERSIONS, level)
     if (files := facts["unread_files"]) and not obstacles[Feature.LEAN_STEPS]:
         text = (
             f"no work is omitted and several cells are refused, as the training step is unknown in {', '.join(files)}"

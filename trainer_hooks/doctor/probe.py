@@ -5,19 +5,15 @@ Each probe runs in a process of its own, because it imports and patches large pa
 
 from __future__ import annotations
 
-import argparse
 import importlib
 import json
 import sys
 from collections.abc import Callable, Iterable
 from importlib import metadata
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import megatron_rollout
 from trainer_hooks.frameworks.servers.interpreter import import_engine
-
-if TYPE_CHECKING:
-    from trainer_hooks.frameworks.launcher.launch import Framework
 
 #: Marks the result among whatever the imported packages print.
 PREFIX = "doctor-probe "
@@ -96,66 +92,21 @@ def _read_model(directory: str, gpus: int) -> None:
     HFReader(directory)
 
 
-class _Defaults(argparse.Namespace):
-    """Parsed options for a probe: the plugin's options have their defaults, and any other option reads as None."""
-
-    def __getattr__(self, name: str) -> None:
-        if name.startswith("_"):
-            raise AttributeError(name)
-
-
 def framework(name: str) -> dict[str, Any]:
-    """Probe slime or Miles: ask what the launcher asks, and then apply the patches of the features that it accepts."""
-    from trainer_hooks.frameworks.launcher import launch
-    from trainer_hooks.frameworks.options.args import add_launcher_arguments
-    from trainer_hooks.frameworks.releases.installed import OPTIONS
-    from trainer_hooks.frameworks.releases.needs import Feature
+    """Probe slime or Miles: import what each feature wraps, as the launcher does."""
+    from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
+    from trainer_hooks.frameworks.releases.installed import OPTIONS, Installed
 
     facts = _environment()
-    adapters = importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK
-    args = _Defaults(**vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--output-dir", "unused"])))
-    facts["import"] = _failure(importlib.import_module, adapters.arguments) or _failure(adapters.for_installed_version)
-    facts["version"] = launch.framework_version(adapters)
-    facts["tested"] = adapters.is_tested(facts["version"])
+    installed = Installed(use_adapter(installed_adapter(name)))
+    facts["import"] = _failure(installed.adapter.targets.parse_args.get)
+    facts["version"] = installed.version
+    facts["tested"] = installed.is_tested
     if not facts["import"]:
-        adapters = adapters.for_installed_version()
-        installed = adapters.installed()
         facts["obstacles"] = {feature: installed.obstacle(feature) for feature in OPTIONS}
         facts["unread_files"] = installed.unread_files
-        patches = {
-            "rollouts": (Feature.ROLLOUTS, _patch_for_rollouts),
-            "cells": (Feature.CELLS, _patch_for_cells),
-            "true_on_policy": (Feature.ON_POLICY, _patch_for_exactness),
-        }
-        for fact, (feature, apply) in patches.items():
-            facts[fact] = installed.obstacle(feature) or _failure(apply, adapters, args)
     facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.view.control")
     return facts | _backend()
-
-
-def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
-    from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_v0_2
-
-    adapters.use_servers(args)
-    if adapters.name == "slime":
-        importlib.import_module("trainer_hooks.frameworks.slime.server")
-    elif has_rollout_manager():
-        importlib.import_module("trainer_hooks.frameworks.miles.servers").prepare_manager(args)
-    elif is_v0_2():
-        importlib.import_module("trainer_hooks.frameworks.miles.v0_2_controller")
-
-
-def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
-    from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-
-    importlib.import_module(str(adapters.cells)).use_trainer_cells(args)
-    importlib.import_module(f"trainer_hooks.frameworks.{adapters.name}.actor").install(FrameworkRank())
-
-
-def _patch_for_exactness(adapters: Framework, args: argparse.Namespace) -> None:
-    from trainer_hooks.frameworks.rank.on_policy import try_patches
-
-    try_patches(adapters.name)
 
 
 if __name__ == "__main__":

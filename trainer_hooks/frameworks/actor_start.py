@@ -15,12 +15,12 @@ import ray
 from ray import ObjectRef
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.calls import finished_calls, outcome
 from trainer_hooks.cells.supervision.errors import first_error, note_rank, rank_of
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 
 @dataclass(frozen=True)
@@ -105,12 +105,6 @@ def _note_failed_rank(error: Exception, calls: ObjectRef | list[ObjectRef]) -> N
             note_rank(error, rank)
 
 
-def require_rendezvous_port(framework: str) -> None:
-    """Check that the framework's train actor still has the port search method that `FrameworkRank` overrides."""
-    actor = f"{framework}.ray.train_actor.TrainRayActor"
-    require(actor, "_get_current_node_ip_and_free_port", params=("start_port",), reason="Each cell reserves its port.")
-
-
 def _create_rank(request: ActorRequest) -> ActorHandle:
     start = _current_start()
     spares = start.spares or WarmSpares(enabled=False)
@@ -157,6 +151,7 @@ class RayWithSpares:
 
 def use_engine_spares(module: str, args: Namespace) -> None:
     """Give warm spares to the Megatron servers that the framework's `module` starts, if the run restarts them."""
-    restarts = args.max_cell_restarts > 0 if args.num_trainer_cells else args.use_fault_tolerance
-    if restarts and not option(args, "no_warm_spares") and not args.rollout_external:
+    options = view(args)
+    restarts = args.max_cell_restarts > 0 if args.num_trainer_cells else options.use_fault_tolerance
+    if restarts and not options.no_warm_spares and not options.rollout_external:
         patch(module, "ray", RayWithSpares(), reason="Dead rollout servers are replaced by warm spares.")

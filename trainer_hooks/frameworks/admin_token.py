@@ -20,7 +20,7 @@ from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.runtime.directories import write_private
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 TOKEN_FILE = "admin_token"
 
@@ -39,8 +39,8 @@ def _set_token(token: str | None) -> None:
 
 def choose_admin_token(args: Namespace) -> None:
     """Choose the admin token in the driver, unless --rollout-http-token has decided about the servers' protection."""
-    given = option(args, "sglang_admin_api_key") or os.environ.get(ADMIN_TOKEN_VARIABLE) or None
-    if option(args, "rollout_external"):
+    given = view(args).sglang_admin_api_key or os.environ.get(ADMIN_TOKEN_VARIABLE) or None
+    if view(args).rollout_external:
         _set_token(given)
     elif not args.rollout_http_token:
         _set_token(given or _stored_token(args.output_dir or args.scratch_dir))

@@ -15,7 +15,7 @@ import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.patches import Original, wrapper_of
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 NO_TOKEN = "none"
 #: The routes that rollout functions call on a server directly. Other requests, such as those to a reward model, must not
@@ -28,22 +28,16 @@ def choose_token(args: Namespace) -> None:
 
     External servers use the token in the environment instead, unless the user gave one.
     """
-    if option(args, "rollout_external") and args.rollout_http_token in (None, "auto", NO_TOKEN):
+    if view(args).rollout_external and args.rollout_http_token in (None, "auto", NO_TOKEN):
         args.rollout_http_token = os.environ.get(TOKEN_VARIABLE) or NO_TOKEN
     elif args.rollout_http_token == "auto":
         args.rollout_http_token = secrets.token_urlsafe(32)
 
 
-def token_of(args: Namespace | None) -> str | None:
+def token_of(args: Namespace) -> str | None:
     """Return the rollout servers' bearer token, or None if they have none."""
-    token = option(args, "rollout_http_token")
+    token = view(args).rollout_http_token
     return None if token in ("", NO_TOKEN) else token
-
-
-def uses_miles_router(args: Namespace) -> bool:
-    """Return whether Miles runs its own router. Newer versions store --use-miles-router as `--router miles`."""
-    router = option(args, "router")
-    return bool(option(args, "use_miles_router")) or getattr(router, "value", router) == "miles"
 
 
 def with_token(token: str, method: str, url: str, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -64,7 +58,7 @@ def authorize_engine_actor(args: Namespace) -> None:
         return original(session, method, url, **with_token(token, method, url, options))
 
 
-def authorize_rollout_functions(args: Namespace | None) -> None:
+def authorize_rollout_functions(args: Namespace) -> None:
     """Make this process send the token with the requests that rollout functions send to a server without the router."""
     if (token := token_of(args)) is None:
         return

@@ -5,21 +5,21 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Collection
 
-from trainer_hooks.frameworks.settings import Settings, load_function, option
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings, load_function
 
 _RUN = f"{__name__}.run_init_hooks"
 
 
-def add_init_hook(framework: str, args: Namespace, path: str) -> None:
+def add_init_hook(args: Namespace, path: str) -> None:
     """Make each train actor call the function at `path` with its options, once, before it builds the model.
 
     Call this in the driver. The hooks run in the order of these calls, so the patches of the last one are outermost.
     """
     settings = Settings(args)
-    if (script_path := option(args, "custom_megatron_init_path")) != _RUN:
+    if (script_path := view(args).custom_megatron_init_path) != _RUN:
         settings.given_megatron_init_path = script_path
         args.custom_megatron_init_path = _RUN
-    settings.framework = framework
     settings.init_hooks = tuple(dict.fromkeys((*settings.init_hooks, path)))
 
 

@@ -13,7 +13,8 @@ from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.supervision.diagnosis import Cause, DiagnosedError, Diagnosis
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 logger = logging.getLogger(__name__)
@@ -49,20 +50,21 @@ def find_bad_numbers(args: object, batch: Batch) -> list[BadNumber]:
     The rewards are those after the user's post-processing. A custom loss, advantage or TIS function may expect any value,
     so what only such a function reads is not checked.
     """
-    if option(args, "loss_type") != "policy_loss":
+    options = view(args)
+    if options.loss_type != "policy_loss":
         return []
     fields = {
-        "rewards": not option(args, "custom_advantage_function_path"),
-        "rollout_log_probs": option(args, "use_rollout_logprobs"),
-        "teacher_log_probs": option(args, "use_opd"),
-        "opd_reverse_kl": option(args, "use_opd"),
+        "rewards": not options.custom_advantage_function_path,
+        "rollout_log_probs": options.use_rollout_logprobs,
+        "teacher_log_probs": options.use_opd,
+        "opd_reverse_kl": options.use_opd,
     }
     found = [(field, *bad, True) for field in filter(fields.get, fields) for bad in _not_finite(batch, field)]
     # The normalization spreads one bad reward over its group. Only the raw rewards show whose it was.
     raw = dict(_not_finite(batch, "raw_reward"))
     found.sort(key=lambda bad: bad[1] not in raw)
-    weights_tokens = option(args, "use_tis") or option(args, "get_mismatch_metrics")
-    tis = Settings(args).given_tis_function_path or option(args, "custom_tis_function_path")  # Ours only wraps it.
+    weights_tokens = options.use_tis or options.get_mismatch_metrics
+    tis = Settings(args).given_tis_function_path or options.custom_tis_function_path  # Ours only wraps it.
     if weights_tokens and (not tis or tis.endswith(".vanilla_tis_function")):  # TIS clamps an infinite ratio.
         logprobs = _not_finite(batch, "rollout_log_probs")
         found += [("rollout_log_probs", row, value, False) for row, value in logprobs if math.isnan(value)]
@@ -72,7 +74,7 @@ def find_bad_numbers(args: object, batch: Batch) -> list[BadNumber]:
 
 def have_bad_numbers(args: object, samples: Sequence[Any]) -> bool:
     """Return whether one of the framework's samples, which may be unfinished, already has a `BadNumber`."""
-    key = option(args, "reward_key")
+    key = view(args).reward_key
     batch = {field: [getattr(sample, field, None) for sample in samples] for field in _OF_TOKENS}
     batch["rewards"] = [one.reward.get(key) if isinstance(one.reward, dict) else one.reward for one in samples]
     return bool(find_bad_numbers(args, batch))
@@ -105,8 +107,9 @@ def check_numbers(args: object, rollout_id: int, batch: Batch, rows: Collection[
     found: list[BadNumber] = [bad for bad in batch.get(BAD_NUMBERS, ()) if bad.row in rows]
     if not found:
         return
+    options = view(args)
     # A critic would train on them, and whitening would spread them to all samples.
-    zeroes_bad &= not (option(args, "use_critic") or option(args, "normalize_advantages"))
+    zeroes_bad &= not (options.use_critic or options.normalize_advantages)
     harmful = [bad for bad in found if not (zeroes_bad and bad.only_in_advantages)]
     first = (harmful or found)[0]
     index = "" if first.sample_index is None else f" (Sample.index {first.sample_index})"
@@ -118,7 +121,7 @@ def check_numbers(args: object, rollout_id: int, batch: Batch, rows: Collection[
     if not harmful:
         what = "%d samples" if first.field == "rewards" else "Some tokens of %d samples"
         logger.warning(f"{what} of this rollout get no gradient, because %s.", len({bad.row for bad in found}), problem)
-    elif option(args, "check_for_nan_in_loss_and_grad") is False:
+    elif options.check_for_nan_in_loss_and_grad is False:
         logger.warning("The framework will skip a step of this rollout, because %s.", problem)
     else:
         raise BadSample(problem, Diagnosis(cause=Cause.DATA, signature="a number that is not finite"))

@@ -1,33 +1,23 @@
-"""How the adapters read the framework's optional options from `args`, and keep values of their own there."""
+"""What follows from a run's options for all parts of the plugin, and the values of its own that it keeps in `args`."""
 
 from __future__ import annotations
 
 import contextlib
-import importlib
 import pkgutil
-import sys
 from typing import Any
 
 from trainer_hooks.arguments import OPTIMIZER_OPTIONS
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 
 #: The attribute of `args` that holds `Settings`.
 SETTINGS = "megatron_rollout_settings"
 _NOT_FOUND = (ImportError, AttributeError, ValueError)
-#: Where the frameworks have their `load_function`. Ours is called from code that they have loaded with it.
-_LOADERS = ("slime.utils.misc", "miles.utils.function_registry", "miles.utils.misc")
-
-
-def option(args: object, name: str) -> Any:
-    """Return the value of an option, or None if this framework or version lacks it.
-
-    A test checks that every name that is passed here exists in some framework's parser.
-    """
-    return getattr(args, name, None)
 
 
 def output_option(args: object) -> str:
     """Return the option with which the user has named the run's directory, and its value."""
-    return f"{'--run-dir' if option(args, 'run_dir') else '--output-dir'} {option(args, 'output_dir')}"
+    return f"{'--run-dir' if view(args).run_dir else '--output-dir'} {view(args).output_dir}"
 
 
 def load_function(path: str) -> Any:
@@ -35,41 +25,35 @@ def load_function(path: str) -> Any:
 
     `module:name` and `module.Class.method` also work.
     """
-    loaders = (getattr(sys.modules.get(name), "load_function", None) for name in _LOADERS)
     try:
-        return next(filter(None, loaders), _import_attribute)(path)
+        return adapter().targets.load_function.get()(path)
     except _NOT_FOUND:
         with contextlib.suppress(*_NOT_FOUND):
             return pkgutil.resolve_name(path)
         raise  # `resolve_name` would hide an error inside the module.
 
 
-def _import_attribute(path: str) -> Any:
-    """Load a function in a process without a framework. Its folders may have hyphens, which `pkgutil` rejects."""
-    module, _, name = path.rpartition(".")
-    return getattr(importlib.import_module(module), name)
-
-
 def roles(args: object) -> tuple[str, ...]:
     """Return the roles that the run trains."""
-    return ("actor", "critic") if option(args, "use_critic") else ("actor",)
+    return ("actor", "critic") if view(args).use_critic else ("actor",)
 
 
 def roles_in(args: object, rollout: int) -> tuple[str, ...]:
     """Return the roles that train a rollout, and so save its checkpoint."""
-    is_critic_only = option(args, "use_critic") and rollout < option(args, "num_critic_only_steps")
+    is_critic_only = view(args).use_critic and rollout < view(args).num_critic_only_steps
     return ("critic",) if is_critic_only else roles(args)
 
 
 def describe_optimizer(args: Any) -> dict[str, Any]:
     """Return the optimizer's options and the run's length by their flags, without the values that others imply."""
-    values = {name: getattr(args, name) for name in OPTIMIZER_OPTIONS if hasattr(args, name)}
-    implied = [name for name in values if name.startswith("critic_") and not option(args, "use_critic")]
+    options = view(args)  # These may be a checkpoint's, from another release of Megatron.
+    values = {name: options[name] for name in OPTIMIZER_OPTIONS if name in options}
+    implied = [name for name in values if name.startswith("critic_") and not options.use_critic]
     implied += ["start_weight_decay", "end_weight_decay"] * (values.get("weight_decay_incr_style") == "constant")
     implied += ["num_rollout"] * (values.get("num_rollout") is None)  # It follows from --num-epoch later.
     if values.get("lr_decay_iters") and values.get("num_rollout"):  # The ranks fill in the run's number of steps.
-        samples = args.num_rollout * args.rollout_batch_size * args.n_samples_per_prompt
-        if args.lr_decay_iters == samples // args.global_batch_size:
+        samples = options.num_rollout * options.rollout_batch_size * options.n_samples_per_prompt
+        if values["lr_decay_iters"] == samples // options.global_batch_size:
             values["lr_decay_iters"] = None
     return {f"--{name.replace('_', '-')}": value for name, value in values.items() if name not in implied}
 
@@ -81,7 +65,6 @@ class Settings:
     dictionary, and therefore does not change earlier copies of `args`.
     """
 
-    framework = ""
     #: The --sglang-* options on the command line, and the values that Miles has derived from other options.
     given_sglang_options: tuple[str, ...] = ()
     derived_sglang_options: dict[str, object] | None = None
@@ -129,11 +112,11 @@ class Settings:
     tracks_drawn_groups = False
 
     def __init__(self, args: object) -> None:
-        vars(self).update(option(args, SETTINGS) or {}, _args=args)
+        vars(self).update(vars(args).get(SETTINGS) or {}, _args=args)
 
     def __setattr__(self, name: str, value: object) -> None:
         if not hasattr(Settings, name):
             raise AttributeError(f"there is no setting {name}")
         args = vars(self)["_args"]
-        setattr(args, SETTINGS, (option(args, SETTINGS) or {}) | {name: value})
+        setattr(args, SETTINGS, (vars(args).get(SETTINGS) or {}) | {name: value})
         vars(self)[name] = value

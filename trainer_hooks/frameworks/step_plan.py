@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from megatron_rollout.sharding.split import plan_steps
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule
 
 #: The entry of a stored batch that holds its `StepPlan`, or None if the framework would take no step.
@@ -43,7 +43,7 @@ def plan_of(args: Namespace, stored: Batch) -> StepPlan:
 
 def whole_trainer(args: Namespace, config: dict[str, int]) -> dict[str, int]:
     """Return the parallel sizes of all cells together, given one cell's. Miles rounds its dynamic batch size to them."""
-    return config | {"dp_size": args.data_parallel_size}
+    return config | {"dp_size": view(args).data_parallel_size}
 
 
 def scheduled_steps(build: BuildDpSchedule, args: Namespace, batch: Batch) -> StepPlan | None:
@@ -53,7 +53,7 @@ def scheduled_steps(build: BuildDpSchedule, args: Namespace, batch: Batch) -> St
     vars(options).update(
         max_tokens_per_gpu=sum(lengths), micro_batch_size=1, balance_data=False, balance_by_flops=False
     )
-    options.use_dynamic_batch_size = option(args, "use_dynamic_batch_size")
+    options.use_dynamic_batch_size = view(args).use_dynamic_batch_size
 
     def plan(ranks: int) -> StepPlan:
         config = ONE_RANK | {"dp_size": ranks}
@@ -91,11 +91,11 @@ def dealt_steps(deal: Callable[[int], Sequence[Sequence[int]]], args: Namespace,
 
 
 def _step_size(args: Namespace, batch: Batch) -> int:
-    return int(batch.get("dynamic_global_batch_size", args.global_batch_size))
+    return int(batch.get("dynamic_global_batch_size", view(args).global_batch_size))
 
 
 def _for_all_ranks(plan: Callable[[int], StepPlan | None], args: Namespace) -> StepPlan | None:
-    for ranks in dict.fromkeys((option(args, "data_parallel_size") or 1, 1)):
+    for ranks in dict.fromkeys((view(args).data_parallel_size or 1, 1)):
         with contextlib.suppress(AssertionError):  # This is how the frameworks say that the samples do not suffice.
             if step_plan := plan(ranks):
                 return step_plan

@@ -7,25 +7,23 @@ attempt, the driver assigns rows to the live ranks (`StoredSamples.shard`), and 
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from itertools import chain, count
-from types import ModuleType, SimpleNamespace
-from typing import Any, Protocol
+from types import ModuleType
+from typing import Any
 
 import numpy as np
 import ray
 import torch
 from ray import ObjectRef
 
-from megatron_rollout.patches import Original, patched, wrapper_of
+from megatron_rollout.patches import patched
 from megatron_rollout.patches.checked import Overlay
 from megatron_rollout.sharding.split import BATCH_WIDE
-from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.loss_inputs import BAD_NUMBERS, find_bad_numbers
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.step_plan import PLAN, StepPlan
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -41,13 +39,6 @@ _NUMPY_DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.float
 
 #: Receives a shard of one sample in the framework's format.
 Put = Callable[[Batch], None]
-
-
-class ShardReader(Protocol):
-    """The part of a trainer rank that `read_shards` uses."""
-
-    rows: Sequence[int]
-    timeouts: CellTimeouts
 
 
 @dataclass(frozen=True)
@@ -140,7 +131,8 @@ def store_batch(
     columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
     columns["rollout_ids"] = padded["rollout_ids"][:filler]
     columns[BAD_NUMBERS] = find_bad_numbers(args, batch)
-    if option(args, "skip_zero_advantages") or option(args, "lean_steps") or option(args, "log_multi_turn"):
+    options = view(args)
+    if options.skip_zero_advantages or options.lean_steps or options.log_multi_turn:
         columns[MASK_SUMS] = [int(mask.sum() if hasattr(mask, "sum") else sum(mask)) for mask in batch["loss_masks"]]
     return columns | {"tokens": [range(length) for length in lengths], STORED: stored, PLAN: plan()}
 
@@ -149,22 +141,6 @@ def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[obje
     """Return a context in which the framework's `module` passes its shards to `put` instead of `ray.put`."""
     ray_with_put = Overlay(vars(module).get("ray"), put=put)  # Other threads may be starting engines through it.
     return patched(module, "ray", ray_with_put, reason="Store each sample as a separate object.")
-
-
-def read_shards(rank: ShardReader, module: ModuleType) -> None:
-    """Let slime's `module.process_rollout_data` accept one `Shard` per data-parallel rank."""
-
-    @wrapper_of(module, "process_rollout_data", params=("rollout_data_ref", "dp_rank"))
-    def process_shard(original: Original, *args: object, **kwargs: object) -> Any:
-        """Let each rank fetch its own samples from the object store."""
-        bound = inspect.signature(original).bind(*args, **kwargs).arguments
-        shard = bound["rollout_data_ref"][bound["dp_rank"]]
-        columns: Batch = {}
-        if isinstance(shard, Shard):
-            rank.rows = shard.schedule["partition"]
-            header, columns = shard.load(rank.timeouts.progress_s)
-            bound["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(bound["rollout_data_ref"])
-        return original(**bound) | columns
 
 
 def with_filler(batch: Batch, lengths: Sequence[int] | None = None) -> tuple[Batch, int]:

@@ -8,7 +8,7 @@ from argparse import Namespace
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import StartLimit
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 #: The margin of the adaptive timeouts, in seconds.
 MARGIN_S = 120.0
@@ -21,9 +21,10 @@ _SAVE_S = 3600.0
 
 def cell_timeouts(args: Namespace) -> CellTimeouts:
     """Return the timeouts of the trainer cells."""
-    framework_timeout_s = 60.0 * (option(args, "distributed_timeout_minutes") or 10)
+    options = view(args)
+    framework_timeout_s = 60.0 * (options.distributed_timeout_minutes or 10)
     progress_s = args.cell_progress_timeout or _PROGRESS_S
-    save_s = option(args, "cell_save_timeout")
+    save_s = options.cell_save_timeout
     return CellTimeouts(
         last_cell_s=framework_timeout_s,
         outage_s=max(CellTimeouts.outage_s, framework_timeout_s, 2 * progress_s),
@@ -39,14 +40,14 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
         save_stall_s=save_s or _SAVE_S,
         progress_margin_s=_margin_s(args, args.cell_progress_timeout),
         save_margin_s=5 * _margin_s(args, save_s),  # Storage is far less regular than a GPU.
-        recovery_s=option(args, "recovery_timeout") or CellTimeouts.recovery_s,
+        recovery_s=options.recovery_timeout or CellTimeouts.recovery_s,
     )
 
 
 def command_limit(args: Namespace) -> AdaptiveTimeout:
     """Return a new adaptive timeout for one kind of call to the servers, such as an offload."""
     given_s = args.cell_progress_timeout
-    is_external = option(args, "rollout_external")  # Nothing could restart such a server after a false alarm.
+    is_external = view(args).rollout_external  # Nothing could restart such a server after a false alarm.
     return AdaptiveTimeout(math.inf if is_external else _margin_s(args, given_s), given_s or _PROGRESS_S)
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from fake_framework import ADAPTERS
 from stand_in_server import END, StandIn
 
 from trainer_hooks.compare import cli
@@ -26,6 +27,7 @@ from trainer_hooks.compare.planning import _tell_duration, comparison_of
 from trainer_hooks.compare.report import report_of, summary
 from trainer_hooks.compare.rounds import Round
 from trainer_hooks.compare.servers import Process, _healthy_workers, free_ports
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.rollouts.run_settings import (
     COMMENT_KEY,
     add_comment,
@@ -34,7 +36,6 @@ from trainer_hooks.frameworks.rollouts.run_settings import (
     log_rollout,
     record_settings,
 )
-from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings
 
 SAMPLES = StandIn().record(groups=32, turns=1)
@@ -73,9 +74,9 @@ def record(script, derived=(), seconds=(90.0, 10.0, 11.0), metrics=None, samples
     parser.add_argument("--sglang-page-size", type=int, default=1)
     words = ["--hf-checkpoint", "MODEL", *script]
     args = parser.parse_args(words)
-    args.rollout_function_path = OWN_ROLLOUTS[-1]
+    args.rollout_function_path = use_adapter(ADAPTERS["miles"]).rollout_functions[-1]
     vars(args).update(derived)
-    record_settings("miles", args, [parser], words)
+    record_settings(args, [parser], words)
     answers = []
     for number, one in enumerate(seconds):
         path = Path(args.save_debug_rollout_data.format(rollout_id=number))
@@ -133,7 +134,8 @@ def test_sglang_loses_its_prefill_graphs_only_where_the_framework_takes_them(fra
         custom_rollout_log_function_path=None,
         sglang_cuda_graph_backend_prefill=None,
     )
-    record_settings(framework, args, [], script.split())
+    use_adapter(ADAPTERS[framework])
+    record_settings(args, [], script.split())
     assert bool(Settings(args).recorded_options) == (framework in without_graphs)
 
 

@@ -4,20 +4,21 @@ import json
 import shutil
 import sys
 from argparse import Namespace
-from types import ModuleType
 from unittest import mock
 
+import fake_framework
 import pytest
 import torch
 from saving_runs import Killed, Script
 from torch.distributed import checkpoint as distributed
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, track
 from trainer_hooks.frameworks.checkpoints.initial_weights import parse_with_initial_weights
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume, prepare_without_cells
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
-from trainer_hooks.frameworks.miles.lora_options import separate_base_model
+from trainer_hooks.frameworks.miles_0_1.lora_options import separate_base_model
 from trainer_hooks.frameworks.options.rope import use_rope_scaling
 from trainer_hooks.frameworks.settings import Settings
 
@@ -63,14 +64,14 @@ def directories(tmp_path, monkeypatch):
 def test_an_empty_last_load_does_not_hide_the_initial_weights(directories, monkeypatch, command, options, loaded):
     monkeypatch.setattr(sys, "argv", ["train.py", *command.split()])
     last = command.replace("=", " ").rpartition("--load ")[2].partition(" ")[0]
-    args = Namespace(**dict(load=last, ref_load="base", scratch_dir=None) | options)
-    arguments = ModuleType("arguments")
-    arguments.slime_validate_args = lambda args: args.load
+    args = Namespace(**dict(load=last, ref_load="base", scratch_dir=None, dry_run=False) | options)
+    use_adapter(fake_framework.MILES if "critic_load" in options else fake_framework.OLDER_SLIME)
+    monkeypatch.setattr(fake_framework, "validate_args", lambda args: args.load)
 
     def parse():
-        return parse_into_scratch(arguments, lambda: arguments.slime_validate_args(args))
+        return parse_into_scratch(lambda: fake_framework.validate_args(args))
 
-    assert parse_with_initial_weights(arguments, parse) == loaded
+    assert parse_with_initial_weights(parse) == loaded
 
 
 def test_a_start_over_beside_one_roles_checkpoint_returns_to_those_weights(directories, tmp_path, monkeypatch):
@@ -187,11 +188,11 @@ def test_without_cells_the_roles_do_not_resume_from_different_rollouts(tmp_path)
 )
 def test_the_trainer_gets_the_rope_scaling_that_the_framework_would_ignore(tmp_path, config, options, is_added):
     args = Namespace(hf_checkpoint=model(tmp_path, max_position_embeddings=16384, **config), **options)
-    use_rope_scaling("slime", mock.Mock(obstacle=lambda feature: ""), args)
+    use_rope_scaling(mock.Mock(obstacle=lambda feature: ""), args)
     assert Settings(args).init_hooks == ("trainer_hooks.frameworks.rank.rope.install",) * is_added
 
 
 def test_a_release_without_a_hook_for_it_is_refused(tmp_path):
-    installed = mock.Mock(obstacle=lambda feature: "its options are frozen", tested_release="Miles v0.1.0")
+    installed = mock.Mock(obstacle=lambda feature: "its options are frozen", adapter=fake_framework.MILES)
     with pytest.raises(ConfigError, match="scales RoPE.* its options are frozen. Use Miles v0.1.0"):
-        use_rope_scaling("miles", installed, Namespace(hf_checkpoint=model(tmp_path, rope_scaling=YARN)))
+        use_rope_scaling(installed, Namespace(hf_checkpoint=model(tmp_path, rope_scaling=YARN)))

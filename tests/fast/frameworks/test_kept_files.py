@@ -13,6 +13,7 @@ from megatron.core.dist_checkpointing import serialization
 from saving_runs import STEPS, Killed, Script, rollouts_in, weights_in
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import retention
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
 from trainer_hooks.frameworks.launcher import launch
@@ -290,12 +291,11 @@ def test_an_evaluation_is_no_resume_and_has_its_own_log(tmp_path, monkeypatch):
     script.run_in_cells(6)
     before = files(tmp_path)
     monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
-    monkeypatch.setattr(launch, "framework_version", lambda framework: "slime")
     monkeypatch.setattr(launch, "write_run_facts", lambda args, version: None)
     monkeypatch.setattr("trainer_hooks.frameworks.restart.launches._cell_runs", [])
     script.options["num_rollout"] = 0
     args = script.parse("--ckpt-step 3")
-    with mock.patch.object(launch, "importlib"):
+    with mock.patch.object(adapter(), "use_trainer_cells"):
         launch.use_trainer_cells(mock.Mock(), args, mock.Mock())
     script.options["output_dir"] = args.output_dir
     script.run_in_cells(0, "--ckpt-step 3")

@@ -5,8 +5,10 @@ import sys
 from types import SimpleNamespace
 
 import pytest
+from fake_framework import MILES, faked, table
 
-from trainer_hooks.frameworks.launcher.launch import launch, submit_by_shell
+from trainer_hooks.frameworks.launcher.launch import launch
+from trainer_hooks.frameworks.targets import Target
 
 
 @pytest.fixture
@@ -25,9 +27,7 @@ def run_script(tmp_path, monkeypatch):
         commands.execute_train = lambda: commands.exec_command("ray job submit -- python3 train.py")
         monkeypatch.setitem(sys.modules, "commands", commands)
         (tmp_path / "run.py").write_text(f"import subprocess, commands\n{text}\n")
-        framework = SimpleNamespace(
-            name="miles", submit=lambda own: submit_by_shell(commands, "exec_command", "miles", own)
-        )
+        framework = faked(MILES, targets=table(exec_command=Target("commands", "exec_command")))
         launch(framework, [str(tmp_path / "run.py")])
         return commands
 

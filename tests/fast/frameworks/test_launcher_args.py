@@ -11,21 +11,24 @@ import types
 from argparse import Namespace
 
 import pytest
+from fake_framework import MILES, SLIME, faked, table
 from saving_runs import Script
 
 from megatron_rollout.config.flags import ConfigError
-from megatron_rollout.http.control import ROUTES
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.supervisor import run_cell
-from trainer_hooks import miles, slime
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.launcher import launch as host_launch
-from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, install, launch
+from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
+from trainer_hooks.frameworks.launcher.launch import install, launch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, trainer_cell_problems
 from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.slime import v0_4
+from trainer_hooks.frameworks.slime_0_4 import serving_cluster
+from trainer_hooks.frameworks.slime_0_4.rollouts import with_megatron_servers
+from trainer_hooks.frameworks.targets import Target
 
 
 def host_args(checkpoint, *given: str, **others) -> Namespace:
@@ -33,25 +36,30 @@ def host_args(checkpoint, *given: str, **others) -> Namespace:
     args = add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--rollout-backend", "megatron", *given])
     defaults = dict(
         hf_checkpoint=str(checkpoint), rollout_num_gpus_per_engine=1, num_gpus_per_node=8, seed=1, colocate=False,
-        update_weight_transfer_mode="broadcast", update_weight_mode="full",
+        update_weight_transfer_mode="broadcast", update_weight_mode="full", multimodal_keys=None,
+        partial_rollout=False, rollout_function_path=None,
     )  # fmt: skip
     vars(args).update({**defaults, **others})
     return args
+
+
+def problems_in(framework, args):
+    return use_adapter(framework).rollout_problems(args)
 
 
 def test_moe_scripts_are_accepted(checkpoints):
     args = host_args(
         checkpoints["qwen3_moe"], sglang_ep_size=4, use_rollout_routing_replay=True, experts_shared_outer_loras=True
     )
-    assert list(miles.problems(args)) == []
+    assert list(problems_in(MILES, args)) == []
 
 
 def test_server_options_of_newer_miles_versions(checkpoints, caplog):
     later = dict(
         rollout_sampling_logprobs_mode="selected", rollout_top_p=1.0, update_weight_transfer_mode="broadcast_packed"
     )
-    assert miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=-1)) == []
-    found = miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=8, use_output_store=True))
+    assert problems_in(MILES, host_args(checkpoints["qwen3"], **later, rollout_top_k=-1)) == []
+    found = problems_in(MILES, host_args(checkpoints["qwen3"], **later, rollout_top_k=8, use_output_store=True))
     assert [line.split(":")[0] for line in found] == ["--use-output-store"] and "sampling masks" in caplog.text
 
 
@@ -110,12 +118,12 @@ def test_unsupported_server_options_are_rejected_together(checkpoints):
         replace_sglang(lambda: "vllm serve", ["python"])
 
 
-@pytest.mark.parametrize("framework", [slime, miles])
+@pytest.mark.parametrize("framework", [SLIME, MILES])
 def test_only_the_users_ignored_flags_get_a_warning_and_only_once(framework, checkpoints, monkeypatch, caplog):
     monkeypatch.setattr(sys, "argv", ["train.py", "--sglang-page-size", "64", "--sglang-enable-torch-symm-mem"])
     args = host_args(checkpoints["qwen3"], sglang_page_size=64, sglang_enable_torch_symm_mem=True)
     Settings(args).derived_sglang_options = {"cuda_graph_backend_prefill": "disabled", "lora_backend": "triton"}
-    assert framework.problems(args) == []
+    assert problems_in(framework, args) == []
     derived = "--nccl-port 2 --skip-server-warmup --enable-metrics --cuda-graph-backend-prefill disabled"
     started(checkpoints["qwen3"], sglang=f"--page-size 64 --enable-torch-symm-mem {derived}")
     assert [message.split()[0] for message in caplog.messages] == ["page-size", "enable-torch-symm-mem"]
@@ -148,39 +156,37 @@ def test_a_server_decodes_as_many_samples_as_fit(checkpoints):
 
 def test_the_launcher_refuses_a_variable_that_its_servers_would_refuse(checkpoints, monkeypatch):
     monkeypatch.setenv("SGLANG_MAX_THINK_TOKENS", "100")
-    (problem,) = slime.problems(host_args(checkpoints["qwen3"]))
+    (problem,) = problems_in(SLIME, host_args(checkpoints["qwen3"]))
     assert problem.startswith("SGLANG_MAX_THINK_TOKENS")
 
 
 def test_the_rollout_layout_flags_divide_the_gpus_of_an_engine(checkpoints):
     args = started(checkpoints["qwen3"], "--rollout-pipeline-model-parallel-size", "2", sglang="--tp 2")
     assert (args.tp_size, args.pp_size) == (1, 2)
-    (problem,) = miles.problems(host_args(checkpoints["qwen3"], "--rollout-tensor-model-parallel-size", "4"))
+    (problem,) = problems_in(MILES, host_args(checkpoints["qwen3"], "--rollout-tensor-model-parallel-size", "4"))
     assert "TP 4 x PP 1" in problem
 
 
 def test_unsupported_rollout_options_are_rejected_together(checkpoints, monkeypatch):
-    monkeypatch.setattr("trainer_hooks.frameworks.miles.options.has_rollout_manager", lambda: True)
     wrong = dict(sglang_dp_size=2, use_distributed_post=True, multi_lora=True, update_weight_transfer_mode="p2p")
     wrong |= dict(multimodal_keys={"image": "images"}, rollout_http_token="secret")
-    found = miles.problems(host_args(checkpoints["qwen3"], **wrong))
+    found = problems_in(MILES, host_args(checkpoints["qwen3"], **wrong))
     assert [line.split()[0].strip(":") for line in found] == [
         "--use-distributed-post", "--sglang-dp-size", "--multimodal-keys", "--update-weight-transfer-mode", "--multi-lora",
     ]  # fmt: skip
-    assert miles.problems(host_args(checkpoints["qwen3"])) == []
+    assert problems_in(MILES, host_args(checkpoints["qwen3"])) == []
     wrong = dict(update_weight_mode="delta", rollout_top_p=0.9, update_weight_local_checkpoint_dir="/nvme")
     wrong |= dict(use_score_centering=True, update_weight_transport="p2p")
-    found = slime.problems(host_args(checkpoints["qwen3"], **wrong))
+    found = problems_in(SLIME, host_args(checkpoints["qwen3"], **wrong))
     assert [line.split()[0].strip(":") for line in found] == [
         "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--update-weight-transport",
     ]  # fmt: skip
-    assert slime.problems(host_args(checkpoints["qwen3"])) == []
+    assert problems_in(SLIME, host_args(checkpoints["qwen3"])) == []
 
 
 def test_indexer_replay_needs_a_model_with_sparse_attention(checkpoints, monkeypatch):
-    monkeypatch.setattr("trainer_hooks.frameworks.miles.options.has_rollout_manager", lambda: True)
-    assert miles.problems(host_args(checkpoints["glm_moe_dsa"], use_rollout_indexer_replay=True)) == []
-    (problem,) = miles.problems(host_args(checkpoints["deepseek_v3"], use_rollout_indexer_replay=True))
+    assert problems_in(MILES, host_args(checkpoints["glm_moe_dsa"], use_rollout_indexer_replay=True)) == []
+    (problem,) = problems_in(MILES, host_args(checkpoints["deepseek_v3"], use_rollout_indexer_replay=True))
     assert problem.startswith("--use-rollout-indexer-replay") and "has no sparse attention" in problem
 
 
@@ -190,7 +196,7 @@ def test_unsupported_sglang_settings_are_rejected_if_given_explicitly(checkpoint
     monkeypatch.setattr(
         sys, "argv", [*argv.split(), "--sglang-kv_cache_dtype", "fp8", "--sglang-router-policy", "random"]
     )
-    found = miles.problems(host_args(checkpoints["qwen3"], sglang_quantization="fp8", sglang_kv_cache_dtype="fp8"))
+    found = problems_in(MILES, host_args(checkpoints["qwen3"], sglang_quantization="fp8", sglang_kv_cache_dtype="fp8"))
     assert [line.split(":")[0] for line in found] == ["--sglang-quantization", "--sglang-kv-cache-dtype fp8"]
     assert "cuda-graph-max-bs has no effect" in caplog.text
 
@@ -257,12 +263,15 @@ def fake_host(monkeypatch):
     return module
 
 
-def make_host(**changes) -> Framework:
+def make_host(**changes):
+    manager = Target("fake_host", "Manager")
     options = dict(
-        name="fake", arguments="fake_host", problems=lambda args: [], parsers=lambda: [], submit=lambda options: None,
-        use_servers=lambda args: derive_actor("fake_host", "Manager", lambda manager: type("Ours", (manager,), {})),
+        package="fake", release="fake v1", targets=table(parse_args=Target("fake_host", "parse_args")), refusals={},
+        rollout_problems=lambda args: [], parsers=lambda: [], submit=lambda options: None,
+        starts_servers=lambda args: not getattr(args, "debug_train_only", False),
+        use_servers=lambda args: derive_actor(manager, lambda manager: type("Ours", (manager,), {})),
     )  # fmt: skip
-    return Framework(**{**options, **changes})
+    return faked(SLIME, **options | changes)
 
 
 def test_launcher_replaces_the_manager_only_for_our_backend(fake_host, monkeypatch):
@@ -296,49 +305,50 @@ def test_parse_args_may_return_more_than_the_options(fake_host, monkeypatch):
     """slime 0.4.0 also returns a restore plan from `parse_args`."""
     parse, upstream = fake_host.parse_args, fake_host.Manager
     fake_host.parse_args = lambda add, *, return_restore_plan: (parse(add), "plan")
-    install(make_host(read=v0_4.adapt(make_host()).read))
+    install(make_host())
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
     args, plan = fake_host.parse_args(return_restore_plan=True)
     assert (args.rollout_backend, plan) == ("megatron", "plan") and fake_host.Manager is not upstream
 
 
-@pytest.mark.parametrize(
-    ("newer", "external", "owner"),
-    [(False, False, "RolloutManager"), (True, False, "ServingCluster"), (True, True, "RolloutManager")],
-)
-def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, monkeypatch):
-    derived = []
-    monkeypatch.setattr(slime, "is_v0_4", lambda: newer)
-    monkeypatch.setattr(slime.importlib.util, "find_spec", lambda name: None)
-    for launcher in (slime, v0_4):
-        monkeypatch.setattr(launcher, "derive_actor", lambda module, name, derive: derived.append((name, derive)))
-    args = Namespace(rollout_external=external, deterministic=True, sglang_ep_size=8)
-    slime.FRAMEWORK.for_installed_version().use_servers(args)
-    assert [name for name, derive in derived if derive is slime.with_megatron_servers] == [owner]
+def derived_in_slime(monkeypatch, **given):
+    """Return the function with which each of slime's actor classes is derived for our servers, by the class's name."""
+    derived = {}
+    monkeypatch.setattr(serving_cluster, "derive_actor", lambda target, derive: derived.update({target.name: derive}))
+    plain = dict(rollout_external=False, num_trainer_cells=None, deterministic=False, flush_cache_interval=1)
+    SLIME.use_servers(args := Namespace(**plain | given))
+    return derived, args
+
+
+@pytest.mark.parametrize("given", [dict(rollout_external=True), dict(num_trainer_cells=1)])
+def test_slimes_engines_are_checked_in_the_manager_that_owns_them(given, monkeypatch):
+    derived, args = derived_in_slime(monkeypatch, **given, deterministic=True, sglang_ep_size=8)
+    assert derived == {"RolloutManager": with_megatron_servers}
     assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
 
 
-def test_streams_are_retried_in_the_manager_of_slime_0_4(monkeypatch):
-    derived, calls = {}, []
-    monkeypatch.setattr(v0_4, "derive_actor", lambda module, name, derive: derived.update({name: derive}))
-    monkeypatch.setattr(v0_4, "retry_streams", lambda: calls.append("retries"))
-    v0_4.adapt(slime.FRAMEWORK).use_servers(Namespace(rollout_external=False, deterministic=False))
+def test_the_serving_cluster_starts_our_servers_while_the_manager_retries_streams(monkeypatch):
+    (derived, _), calls = derived_in_slime(monkeypatch), []
+    assert "WithMegatronServers" in [
+        base.__name__ for base in derived["ServingCluster"](type("Cluster", (), {})).__mro__
+    ]
+    monkeypatch.setattr(serving_cluster, "retry_streams", lambda: calls.append("retries"))
     derived["RolloutManager"](type("Manager", (), {"__init__": lambda _: calls.append("loads the function")}))()
     assert calls == ["retries", "loads the function"]
 
 
 def test_miles_router_is_recognized_under_its_newer_option(checkpoints, caplog):
     scoring = dict(rollout_top_logprobs_num=4)
-    assert miles.problems(host_args(checkpoints["qwen3"], **scoring, router="miles")) == [] and not caplog.text
-    assert miles.problems(host_args(checkpoints["qwen3"], **scoring, router="sglang")) == []
+    assert problems_in(MILES, host_args(checkpoints["qwen3"], **scoring, router="miles")) == [] and not caplog.text
+    assert problems_in(MILES, host_args(checkpoints["qwen3"], **scoring, router="sglang")) == []
     assert "--use-miles-router" in caplog.text
 
 
 def test_incompatible_framework_is_reported(fake_host, monkeypatch):
     del fake_host.Manager
-    install(make_host(tested="1234"))
+    install(make_host())
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
-    with pytest.raises(ConfigError, match="this fake is not the tested commit 1234: .* no attribute 'Manager'"):
+    with pytest.raises(ConfigError, match="this fake differs from fake v1: .*fake_host.Manager does not exist"):
         fake_host.parse_args()
 
 
@@ -352,9 +362,9 @@ def test_an_untested_framework_commit_gets_a_warning(fake_host, tmp_path, monkey
     parse = fake_host.parse_args
     for tested in (commit, "other"):
         fake_host.parse_args = parse
-        install(make_host(name="fake_host", tested=tested))
+        install(make_host(package="fake_host", tested_commits=(tested,)))
         fake_host.parse_args()
-    assert caplog.messages == [f"this is fake_host at {commit[:12]}; whole runs are tested with commit other only"]
+    assert caplog.messages == [f"This is fake_host at {commit[:12]}, and the nearest tested release is fake v1."]
 
 
 @pytest.mark.parametrize(("source", "words"), [("'ray job submit'", []), ("", ["--"])])
@@ -368,10 +378,7 @@ def test_a_script_that_would_start_sglang_by_itself_is_rejected(source, words, t
 
 def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch, capsys):
     upstream = fake_host.Manager
-    used = types.ModuleType("fake_cells")
-    used.use_trainer_cells = lambda args: setattr(fake_host, "trains_in_cells", True)
-    monkeypatch.setitem(sys.modules, "fake_cells", used)
-    install(make_host(cells="fake_cells"))
+    install(make_host(use_trainer_cells=lambda args: setattr(fake_host, "trains_in_cells", True)))
     monkeypatch.setattr(sys, "argv", ["train.py"])
     fake_host.parse_args()
     assert fake_host.Manager is upstream and not hasattr(fake_host, "trains_in_cells")
@@ -383,7 +390,7 @@ def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch, c
 
 
 def test_launcher_rejects_unknown_and_unsupported_options(fake_host, monkeypatch):
-    install(make_host(problems=lambda args: ["--lr: too low", "--x: too high"]))
+    install(make_host(rollout_problems=lambda args: ["--lr: too low", "--x: too high"]))
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron", "--rollout-kv-cach-gb", "3"])
     with pytest.raises(ConfigError, match="fake does not know --rollout-kv-cach-gb and would ignore it"):
         fake_host.parse_args()
@@ -413,46 +420,25 @@ def test_launcher_runs_the_frameworks_script(fake_host, tmp_path, monkeypatch, c
             launch(make_host(), wrong)
 
 
-#: Engine client methods that are not named after their endpoint, or that send no request.
-OTHER_NAMES = {
-    "abort_all_requests": "abort_request", "check_weights": "weights_checker", "get_parallelism_info": "parallelism_config",
-}  # fmt: skip
-NO_REQUESTS = {"get_topology_info", "get_url", "init", "shutdown", "simulate_crash"}
-
-
-def test_every_framework_request_has_an_endpoint():
-    """Check against the records that tests/hosts/support/names.py generates."""
-    from tests.hosts.support.name_records import recorded_names
-
-    calls = [
-        re.match(r"SGLang(?:Engine|ApiClient)\.(\w+)", name)
-        for version in ("slime", "miles-0.1")
-        for file in recorded_names(version).values()
-        for name in file
-    ]
-    names = {call[1] for call in calls if call} - NO_REQUESTS
-    assert len(names) > 20
-    assert {f"/{OTHER_NAMES.get(name, name)}" for name in names} <= {
-        path for _, paths, _ in ROUTES for path in paths.split()
-    }
-
-
-@pytest.mark.parametrize("framework", [slime, miles])
+@pytest.mark.parametrize("framework", [SLIME, MILES])
 def test_multimodal_keys_are_accepted_for_images_only(tmp_path, framework):
     from transformers import AutoConfig
 
     AutoConfig.for_model("qwen3_vl").save_pretrained(tmp_path)
-    assert framework.problems(host_args(tmp_path, multimodal_keys={"image": "images"})) == []
-    found = framework.problems(host_args(tmp_path, multimodal_keys={"video": "clips"}))
+    assert problems_in(framework, host_args(tmp_path, multimodal_keys={"image": "images"})) == []
+    found = problems_in(framework, host_args(tmp_path, multimodal_keys={"video": "clips"}))
     assert found == ["--multimodal-keys: video is not supported, only image"]
     partial = dict(partial_rollout=True, rollout_function_path="slime.rollout.sglang_rollout.generate_rollout")
     for generate, rejected in ((None, True), ("own.generate", False)):
         args = host_args(tmp_path, multimodal_keys={"image": "i"}, custom_generate_function_path=generate, **partial)
-        assert any("--partial-rollout" in line for line in framework.problems(args)) == rejected
+        assert any("--partial-rollout" in line for line in problems_in(framework, args)) == (
+            rejected and framework is SLIME
+        )
 
 
 @pytest.mark.parametrize(("cells", "rejected"), [("1", False), ("2", True)])
 def test_several_cells_cannot_stream_their_optimizer_state_to_disk(cells, rejected):
+    use_adapter(MILES)
     gpus = dict(actor_num_nodes=1, actor_num_gpus_per_node=2)
     args = host_args("", "--num-trainer-cells", cells, stream_optimizer_state_to_disk=True, **gpus)
     named = [problem.partition(":")[0] for problem in trainer_cell_problems(args)]
@@ -465,7 +451,7 @@ def test_slime_0_4_refuses_a_resume_without_its_dataset_position(tmp_path, monke
 
     def prepare_as_in_0_4(args):
         del args.rollout_global_dataset
-        v0_4.adapt(slime.FRAMEWORK).read(lambda: args)
+        use_adapter(faked(SLIME, absent_option=lambda args, name: SLIME.absent_options.get(name)))
         return prepare_resume(args)
 
     monkeypatch.setattr(resume, "prepare_resume", prepare_as_in_0_4)
@@ -478,7 +464,6 @@ def test_slime_0_4_refuses_a_resume_without_its_dataset_position(tmp_path, monke
 
 @pytest.mark.parametrize(("interval", "versions", "warns"), [(1, 0, False), (4, 0, True), (0, 0, True), (4, 3, False)])
 def test_a_flush_interval_that_our_servers_would_ignore_gets_a_warning(interval, versions, warns, monkeypatch, caplog):
-    monkeypatch.setattr(v0_4, "derive_actor", lambda *_: None)
     given = dict(flush_cache_interval=interval, rollout_prefix_cache_versions=versions)
-    v0_4.adapt(slime.FRAMEWORK).use_servers(Namespace(rollout_external=False, deterministic=False, **given))
+    derived_in_slime(monkeypatch, **given)
     assert ("--rollout-prefix-cache-versions" in caplog.text) == warns

@@ -7,9 +7,11 @@ import types
 from unittest.mock import Mock
 
 import pytest
+from fake_framework import SLIME, faked, table
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.launcher import launch as launcher
+from trainer_hooks.frameworks.targets import Target
 
 
 @pytest.fixture
@@ -32,8 +34,8 @@ def launch(tmp_path, monkeypatch):
 
         monkeypatch.setitem(sys.modules, "fake_host", module := types.ModuleType("fake_host"))
         module.parse_args = parse_args
-        parsers = None if strict else list
-        framework = launcher.Framework("fake", "fake_host", print, lambda args: [], print, parsers, cells="unused")
+        targets = table(parse_args=Target("fake_host", "parse_args"))
+        framework = faked(SLIME, package="fake", targets=targets, parsers=lambda: None if strict else [])
         launcher.launch(framework, ["train.py", *options.split()])
 
     return run

@@ -1,16 +1,18 @@
 """--scratch-dir, with a parser that derives options as the frameworks do. tests/hosts/test_scratch.py has the real ones."""
 
 import base64
+import copy
 import json
 import sys
 from argparse import Namespace
 from pathlib import Path
-from types import ModuleType
 
+import fake_framework
 import pytest
 import yaml
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
@@ -23,16 +25,23 @@ def scratch(tmp_path):
     return tmp_path / "scratch"
 
 
-@pytest.fixture
-def parse(scratch, monkeypatch):
-    """Return a function that parses options. The framework's validation sets those in `derived`."""
+@pytest.fixture(params=["changes", "copies"])
+def parse(scratch, monkeypatch, request):
+    """Return a function that parses options. The framework's validation sets those in `derived`, in v0.4.0 on a copy."""
+    use_adapter(fake_framework.SLIME if request.param == "copies" else fake_framework.OLDER_SLIME)
 
     def parse(derived=(), flag="--scratch-dir", **options):
-        args = Namespace(**{"scratch_dir": str(scratch), "ref_load": "/initial", "load": None} | options)
-        arguments = ModuleType("arguments")
-        arguments.slime_validate_args = lambda args: vars(args).update(derived, validated_load=args.load)
+        def validate(args):
+            args = copy.deepcopy(args) if request.param == "copies" else args
+            vars(args).update(derived, validated_load=args.load)
+            return args, "restore plan"
+
+        args = Namespace(
+            **{"scratch_dir": str(scratch), "ref_load": "/initial", "load": None, "dry_run": False} | options
+        )
+        monkeypatch.setattr(fake_framework, "validate_args", validate)
         monkeypatch.setattr(sys, "argv", ["train.py", f"{flag}={args.scratch_dir}"])
-        return parse_into_scratch(arguments, lambda: arguments.slime_validate_args(args) or args)
+        return parse_into_scratch(lambda: fake_framework.validate_args(args)[0])
 
     return parse
 

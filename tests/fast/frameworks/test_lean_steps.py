@@ -5,8 +5,10 @@ from argparse import Namespace
 from types import SimpleNamespace
 
 import pytest
+from fake_framework import MILES, faked, table
 
 from trainer_hooks.cells.supervision.limits import MEMORY
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.cell_data import CellData, Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
@@ -21,6 +23,7 @@ from trainer_hooks.frameworks.options.lean_steps import (
 )
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.targets import Target
 from trainer_hooks.samples.zero_advantages import named_of_trained
 
 REFERENCE, OLD, ZEROS = Work
@@ -28,6 +31,7 @@ STOCK = dict(lean_steps=True, skip_zero_advantages=False, num_trainer_cells=1, c
 STOCK |= dict(advantage_estimator="grpo", loss_type="policy_loss", use_kl_loss=True, kl_loss_coef=0.0, kl_coef=0.0)
 STOCK |= dict(rollout_batch_size=1, n_samples_per_prompt=8, global_batch_size=8, keep_old_actor=False)
 STOCK |= dict.fromkeys(("use_rollout_logprobs", "get_mismatch_metrics", "use_routing_replay"), False)
+STOCK |= dict.fromkeys(("num_steps_per_rollout", "use_opd", "skip_actor_forward_only", "use_rollout_routing_replay"))
 
 
 def options(**given):
@@ -43,7 +47,9 @@ def miles(monkeypatch):
             raise AssertionError("--skip-actor-forward-only is incompatible with: --keep-old-actor, --use-opd")
 
     module = SimpleNamespace(validate_skip_actor_forward_only=validate)
-    monkeypatch.setitem(sys.modules, "miles.utils.arguments", module)
+    monkeypatch.setitem(sys.modules, "fake_arguments", module)
+    row = Target("fake_arguments", "validate_skip_actor_forward_only")
+    use_adapter(faked(MILES, targets=table(validate_single_pass=row)))
     return module
 
 
@@ -70,7 +76,7 @@ def miles(monkeypatch):
     ],
 )
 def test_work_is_kept_for_the_options_that_need_it(given, needs):
-    assert needs_of("slime", options(**given)) == needs
+    assert needs_of(options(**given)) == needs
 
 
 @pytest.mark.parametrize(
@@ -87,40 +93,40 @@ def test_work_is_kept_for_the_options_that_need_it(given, needs):
     ],
 )
 def test_some_options_keep_everything(miles, given, flag):
-    assert needs_of("miles", options(**given)) == dict.fromkeys(Work, [flag])
+    assert needs_of(options(**given)) == dict.fromkeys(Work, [flag])
 
 
 def test_miles_own_check_decides_about_its_old_logprobs(miles):
-    assert needs_of("miles", options())[OLD] == []
-    assert needs_of("miles", options(keep_old_actor=True))[OLD] == ["--keep-old-actor", "--use-opd"]
-    assert needs_of("miles", options(custom_tis_function_path="mine.tis"))[OLD] == ["--custom-tis-function-path"]
-    assert OLD not in needs_of("miles", options(skip_actor_forward_only=True))
+    assert needs_of(options())[OLD] == []
+    assert needs_of(options(keep_old_actor=True))[OLD] == ["--keep-old-actor", "--use-opd"]
+    assert needs_of(options(custom_tis_function_path="mine.tis"))[OLD] == ["--custom-tis-function-path"]
+    assert OLD not in needs_of(options(skip_actor_forward_only=True))
     miles.validate_skip_actor_forward_only = lambda args: args.an_option_of_another_megatron
-    assert "an_option_of_another_megatron" in needs_of("miles", options())[OLD][0]
+    assert "an_option_of_another_megatron" in needs_of(options())[OLD][0]
     del miles.validate_skip_actor_forward_only
-    assert needs_of("miles", options())[OLD] == ["this version of Miles"]
+    assert needs_of(options())[OLD] == ["this version of Miles"]
 
 
 def test_the_launcher_says_what_it_omits_and_what_needs_the_rest():
-    use_lean_steps("slime", args := options(global_batch_size=4, keep_old_actor=True))
-    assert f"{describe(needs_of('slime', args))} {describe_metrics(needs_of('slime', args))}" == (
+    use_lean_steps(args := options(global_batch_size=4, keep_old_actor=True))
+    assert f"{describe(needs_of(args))} {describe_metrics(needs_of(args))}" == (
         "--lean-steps omits the reference pass and the samples whose advantage is zero in 9 of 10 rollouts. "
         "It keeps the old-logprob pass because of --global-batch-size and --keep-old-actor. "
         "Only complete rollouts log the metrics of an omitted pass, such as train/kl_loss. "
         "If a rollout omits samples, its means over tokens get the suffix _of_trained, as in "
         "train/entropy_loss_of_trained and train/train_rollout_logprob_abs_diff_of_trained."
     )
-    assert needs_of("slime", args)[REFERENCE] == [], "our own init hook is no custom function"
+    assert needs_of(args)[REFERENCE] == [], "our own init hook is no custom function"
 
 
 def test_nothing_changes_without_the_option_and_an_unknown_step_gets_no_hint(capsys):
     assert Omissions(args := options(lean_steps=False), "actor", list).omittable() == []
-    use_lean_steps("slime", args)
+    use_lean_steps(args)
     assert capsys.readouterr().err == "" and Settings(args).init_hooks == ()
 
 
 def test_skipping_alone_gets_the_hook_that_renames_its_means(capsys):
-    use_lean_steps("slime", args := options(lean_steps=False, skip_zero_advantages=True))
+    use_lean_steps(args := options(lean_steps=False, skip_zero_advantages=True))
     assert capsys.readouterr().err == ""
     assert Settings(args).init_hooks == ("trainer_hooks.frameworks.rank.lean_steps.install",)
 
@@ -130,7 +136,7 @@ def marks(monkeypatch, rollouts, model_problems=(), role="actor", **given):
     monkeypatch.setattr(skipping, "without", lambda args, batch, steps, rows, timeout_s: batch | {"rows": rows})
     error = skipping._rounded_zeros(0.1, 8)[2]
     batch = dict(rollout_ids=range(16), raw_reward=[1.0] * 8 + [0.1] * 8, rewards=[0.0] * 8 + [error] * 8)
-    use_lean_steps("slime", args := options(**given))
+    use_lean_steps(args := options(**given))
     omissions = Omissions(args, role, lambda: list(model_problems))
     omissions.check_model()
     marked = {rollout: omissions.mark(rollout, batch, [range(16)], 1.0) for rollout in rollouts}

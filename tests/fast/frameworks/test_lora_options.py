@@ -6,14 +6,21 @@ import shutil
 from argparse import Namespace
 
 import pytest
+from fake_framework import MILES
 
 from trainer_hooks.events.log import EventLog
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import adapters, directories, resume
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
-from trainer_hooks.frameworks.miles import lora_options
-from trainer_hooks.frameworks.miles.options import engine_command
+from trainer_hooks.frameworks.miles_0_1 import lora_options
+from trainer_hooks.frameworks.miles_0_2.options import engine_command
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.settings import Settings
+
+
+@pytest.fixture(autouse=True)
+def miles():
+    use_adapter(MILES)
 
 
 def options(given_load=None, **changes):
@@ -77,19 +84,19 @@ def test_what_cannot_work_gets_one_line(changes, flag, also_without_cells):
 def test_what_can_work_is_accepted(changes):
     args = options(**changes)
     assert lora_options.cell_problems(args) + lora_options.rollout_problems(args) == []
-    assert rule_problems(args, CELLS, "miles") == []
+    assert rule_problems(args, CELLS) == []
 
 
 def test_multi_lora_stays_rejected():
     for feature in (CELLS, ROLLOUTS):
-        (line,) = rule_problems(options(multi_lora=True), feature, "miles")
+        (line,) = rule_problems(options(multi_lora=True), feature)
         assert line.startswith("--multi-lora")
 
 
 def test_servers_get_the_loaded_adapter_from_the_trainer(tmp_path):
     path = save(options(save=str(tmp_path)), 0) / "adapter"
     args = options(lora_adapter_path=str(path), num_trainer_cells=None)
-    assert lora_options.rollout_problems(args) + rule_problems(args, ROLLOUTS, "miles") == []
+    assert lora_options.rollout_problems(args) + rule_problems(args, ROLLOUTS) == []
     theirs = f"python -m sglang.launch_server --lora-paths miles_lora={path} --enable-lora"
     assert shlex.split(engine_command(lambda: theirs, ["server"])) == ["server", "--enable-lora"]
 

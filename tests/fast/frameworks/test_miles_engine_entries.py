@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from unittest import mock
 
-from trainer_hooks.frameworks.miles.manager import _MilesLayout
+from trainer_hooks.frameworks.miles_0_1.manager import _MilesLayout
 
 
 def test_an_actor_that_miles_is_starting_keeps_its_state():

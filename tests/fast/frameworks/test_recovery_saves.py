@@ -14,6 +14,7 @@ from saving_runs import Killed, Script, leftovers, rollouts_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import read_events
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import directories, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
@@ -42,10 +43,9 @@ def test_a_whole_run_leaves_the_frameworks_files(tmp_path, options, recovery, as
 @pytest.mark.parametrize(("given_rollouts", "saved"), [(None, [3, 6, 7, 11, 13]), (14, [3, 7, 11, 13])])
 def test_an_epoch_ends_with_a_save_only_if_the_framework_counts_epochs(tmp_path, monkeypatch, given_rollouts, saved):
     monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
-    monkeypatch.setattr(launch, "framework_version", lambda framework: "slime")
     monkeypatch.setattr(launch, "write_run_facts", lambda args, version: None)
     monkeypatch.setattr(launches, "_cell_runs", [])
-    monkeypatch.setattr(launch.importlib, "import_module", mock.Mock())
+    monkeypatch.setattr(adapter(), "use_trainer_cells", mock.Mock())
     args = Script(tmp_path, save_interval=4, num_epoch=2, num_rollout=given_rollouts).parse()
     launch.use_trainer_cells(mock.Mock(), args, mock.Mock())
     args.num_rollout = 14

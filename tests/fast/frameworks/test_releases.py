@@ -1,19 +1,24 @@
-"""The launcher reads what the installed framework has, and refuses a feature only for a part that is really missing."""
+"""The launcher imports what the installed framework has, and refuses a feature only for a part that is really missing."""
 
+import importlib
 import json
 import logging
+import sys
 import textwrap
 from argparse import Namespace
+from types import SimpleNamespace
 
 import pytest
+from fake_framework import SLIME, faked, table
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import adapter_of, installed_adapter, release_folders
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.releases.needs import NEEDS, Feature, Layout
-from trainer_hooks.frameworks.releases.source import Part, Source
+from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import digest
+from trainer_hooks.frameworks.targets import Feature, Target
 
 
 def tree(directory, **modules):
@@ -24,55 +29,70 @@ def tree(directory, **modules):
     return Source(directory / "slime")
 
 
-BASE = "class Base:\n    def train(self, rollout_id): ..."
+@pytest.fixture
+def importable(tmp_path, monkeypatch):
+    """Return a function that writes the modules of a package `slime`, which this test may import."""
+    monkeypatch.syspath_prepend(tmp_path)
+    yield lambda **modules: (tree(tmp_path, **modules), importlib.invalidate_caches())
+    for name in [name for name in sys.modules if name.partition(".")[0] == "slime"]:
+        del sys.modules[name]
+
+
+BASE = "class Base:\n    def train(self, data, rollout_id): ..."
+ROW = Target("slime.a.b", "Actor.train|fit(data, rollout_id)")
 
 
 @pytest.mark.parametrize(
     "modules",
     [
-        dict(a__b="class Actor:\n    def train(self, data, *, rollout_id): ..."),
-        dict(
-            a__b="try:\n    import x\nexcept ImportError:\n    class Actor:\n        async def train(self, rollout_id): ..."
-        ),
+        dict(a__b="class Actor:\n    def train(self, data, more, *, rollout_id): ..."),
+        dict(a__b="class Actor:\n    async def fit(self, data, rollout_id): ..."),
         dict(a__b="from .c import Base as Actor", a__c=BASE),
-        dict(a__b="from ..c import Base\nclass Actor(Base): ...", c=BASE),
-        dict(a__b="from slime import c\nclass Actor(c.Base): ...", c=BASE),
-        dict(a__b="from other_package import Base\nclass Actor(Base): ..."),
-        dict(a__b="class Actor(make_base()): ..."),
-        dict(a__b="from .c import *"),
-        dict(a__b="def __getattr__(name): ..."),
-        dict(a__b="Actor = make_actor()"),
-        dict(a__b="class Actor:\n    train = wrap(other)"),
+        dict(a__b="from ..c import *\nclass Actor(Base): ...", c=BASE),
+        dict(a__b="from ..c import Base\nclass Actor:\n    __ray_actor_class__ = Base", c=BASE),
     ],
 )
-def test_a_part_is_found_however_a_fork_provides_it(modules, tmp_path):
-    assert tree(tmp_path, **modules).lacks(Part("a.b", ("Actor.fit", "Actor.train"), ("rollout_id",))) == ""
+def test_a_function_is_found_however_a_fork_provides_it(modules, importable):
+    importable(**modules)
+    assert ROW.lack() == "" and callable(ROW.get())
 
 
 @pytest.mark.parametrize(
     ("modules", "named"),
     [
         (dict(c=BASE), "Actor.train in slime.a.b"),
-        (dict(a__b="class Actor(abc.ABC):\n    def fit(self):\n        train = 1"), "Actor.train in slime.a.b"),
-        (dict(a__b="from .c import Actor", a__c="from .b import Actor"), "Actor.train in slime.a.b"),
+        (dict(a__b="class Trainer: ..."), "Actor.train in slime.a.b"),
+        (dict(a__b="class Actor: ..."), "Actor.train in slime.a.b"),
+        (dict(a__b="import absent_library"), "Actor.train in slime.a.b (No module named 'absent_library')"),
         (
-            dict(a__b="from ..c import Base\nclass Actor(Base):\n    def train(self, step): ...", c=BASE),
+            dict(a__b="class Actor:\n    def train(self, data, step): ..."),
             "the parameter rollout_id of Actor.train in slime.a.b",
+        ),
+        (
+            dict(a__b="class Actor:\n    def train(self, rollout_id, data): ..."),
+            "the parameters data, rollout_id of Actor.train in slime.a.b in that order",
         ),
     ],
 )
-def test_a_missing_part_is_named(modules, named, tmp_path):
-    assert tree(tmp_path, **modules).lacks(Part("a.b", ("Actor.train",), ("rollout_id",))) == named
+def test_a_missing_part_is_named(modules, named, importable):
+    importable(**modules)
+    assert ROW.lack() == named
 
 
-def test_a_flag_is_looked_up_past_a_dead_link(tmp_path):
-    source = tree(tmp_path, a__b="add('--given')")
-    (source.package / ".#loss.py").symlink_to("nowhere")
-    assert [source.lacks(Part("", (flag,))) for flag in ("--given", "--other")] == ["", "the option --other"]
+@pytest.mark.parametrize(
+    ("module", "release"), [("rollout__data_source", "v0.3.1"), ("data__data_source", "v0.4.0"), ("later", "v0.4.0")]
+)
+def test_a_tree_gets_the_newest_adapter_unless_it_has_an_older_releases_file(importable, module, release):
+    importable(**{module: ""})
+    assert installed_adapter("slime").release == f"slime {release}"
 
 
-def test_every_layout_says_what_each_feature_needs():
-    assert {layout: set(needs) for layout, needs in NEEDS.items()} == dict.fromkeys(Layout, set(Feature))
+@pytest.mark.parametrize("release", release_folders(), ids=str)
+def test_an_adapter_needs_rows_for_each_option_that_it_does_not_refuse(release):
+    chosen = adapter_of(*release)
+    covered = {feature for row in chosen.targets.rows() for feature in row.features}
+    assert {feature for feature in Feature if feature.startswith("--")} <= covered | chosen.refusals.keys()
+    assert all(row.module.startswith(f"{chosen.package}.") for row in chosen.targets.rows())
 
 
 LOSS = '''
@@ -80,16 +100,7 @@ def loss(batch, scale=1.0):
     """Return the loss."""
     return batch["log_probs"].sum() * scale, f"{scale:>{3}} of {'it'}"
 '''
-#: The modules of a tree that has what --lean-steps needs, and nothing else.
-LEAN = dict(
-    utils__arguments="'--custom-megatron-init-path'",
-    backends__megatron_utils__model="def train_one_step(): ...",
-    backends__megatron_utils__actor="""
-        from .data import *
-        class MegatronTrainRayActor: ...
-    """,
-    loss=LOSS,
-)
+LEAN = dict(loss=LOSS)
 
 
 @pytest.fixture
@@ -125,19 +136,26 @@ def test_only_a_change_of_the_code_makes_the_step_unknown(known, tmp_path, old, 
     )
 
 
-def installed(source, layout=Layout.SLIME):
-    return Installed("slime 0.3.0", "slime v0.3.1", layout, source)
+@pytest.fixture
+def installed(monkeypatch):
+    """Return a function that describes a tree which has what --lean-steps needs, and nothing else."""
+
+    def installed(source, **refusals):
+        monkeypatch.setitem(sys.modules, "slime", SimpleNamespace(__path__=[str(source.package)]))
+        lacking = Target("slime.ray", "RayTrainGroup.create", *set(Feature) - {Feature.LEAN_STEPS})
+        refused = {Feature[name]: reason for name, reason in refusals.items()}
+        return Installed(faked(SLIME, targets=table(lacking=lacking), refusals=refused))
+
+    return installed
 
 
-def test_a_refusal_names_the_part_what_works_and_a_release(known):
+def test_a_refusal_names_the_part_what_works_and_a_release(installed, known):
     installed(known).require(Feature.LEAN_STEPS)
     with pytest.raises(ConfigError) as refusal:
         installed(known).require(Feature.CELLS, Feature.LEAN_STEPS)
     (line,) = refusal.value.problems
-    assert line.startswith(
-        "--num-trainer-cells cannot run this: this slime 0.3.0 lacks RayTrainGroup.create in slime.ray"
-    )
-    assert "these options need: --lean-steps. Every option is tested with slime v0.3.1" in line
+    assert line.startswith("--num-trainer-cells cannot run this: this slime lacks RayTrainGroup.create in slime.ray")
+    assert "these options need: --lean-steps. The nearest tested release is slime v0.4.0" in line
 
 
 def options(**given):
@@ -145,14 +163,14 @@ def options(**given):
     return Namespace(**unset | given)
 
 
-def test_a_known_step_omits_work_without_a_word(known, caplog):
+def test_a_known_step_omits_work_without_a_word(installed, known, caplog):
     args = options(lean_steps=True, skip_zero_advantages=True)
     assert gate_omissions(installed(known), args) and args.lean_steps and args.skip_zero_advantages and not caplog.text
 
 
 @pytest.mark.parametrize("name", ["lean_steps", "skip_zero_advantages"])
 @pytest.mark.parametrize("is_trusted", [False, True])
-def test_an_unknown_step_omits_work_only_if_the_user_vouches(known, tmp_path, caplog, name, is_trusted):
+def test_an_unknown_step_omits_work_only_if_the_user_vouches(installed, known, tmp_path, caplog, name, is_trusted):
     fork = installed(tree(tmp_path, **LEAN | {"loss": "changed = 1"}))
     args = options(trust_training_step=is_trusted, **{name: True})
     assert gate_omissions(fork, args) == getattr(args, name) == is_trusted
@@ -162,13 +180,13 @@ def test_an_unknown_step_omits_work_only_if_the_user_vouches(known, tmp_path, ca
     assert "--lean-steps" not in fork.alternatives()
 
 
-def test_a_run_without_those_options_gets_neither_a_warning_nor_their_hint(known, tmp_path, caplog):
+def test_a_run_without_those_options_gets_neither_a_warning_nor_their_hint(installed, known, tmp_path, caplog):
     assert (
         not gate_omissions(installed(tree(tmp_path, **LEAN | {"loss": "changed = 1"})), options()) and not caplog.text
     )
 
 
-def test_no_promise_helps_where_the_hooks_cannot_reach_the_trainer(known, caplog):
+def test_no_promise_helps_where_the_hooks_cannot_reach_the_trainer(installed, known, caplog):
     args = options(lean_steps=True, trust_training_step=True)
-    assert not gate_omissions(installed(known, Layout.MILES_0_2), args) and not args.lean_steps
-    assert "--lean-steps omits nothing, because Miles 0.2.0" in caplog.text
+    assert not gate_omissions(installed(known, LEAN_STEPS="it has no hook"), args) and not args.lean_steps
+    assert "--lean-steps omits nothing, because it has no hook" in caplog.text

@@ -1,32 +1,29 @@
-"""The table of rules, and every option that the adapters read by name, against the frameworks' recorded parsers."""
+"""The tables of rules, and the view through which shared code reads options."""
 
 import ast
 import pickle
-import sys
 from argparse import Namespace
 from copy import copy
 from pathlib import Path
 
 import pytest
+from fake_framework import MILES, SLIME, faked
 
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
+from trainer_hooks.frameworks.option_view import Options, require_options, view
 from trainer_hooks.frameworks.options import rules
 from trainer_hooks.frameworks.options.rules import RULES, rule_problems
 from trainer_hooks.frameworks.settings import Settings
 
 ROOT = Path(__file__).parents[3]
-sys.path.insert(0, str(ROOT / "tests/hosts/support"))
-
-from framework_uses import option_uses, options_of  # noqa: E402
-from name_records import RECORDS, read_record  # noqa: E402
-
-VERSIONS = sorted(path.stem for path in RECORDS.glob("*.json"))
-TESTED = [version for version in VERSIONS if "like" not in read_record(version)]
-ADAPTERS = [
-    *(ROOT / "trainer_hooks/frameworks").rglob("*.py"),
-    ROOT / "trainer_hooks/slime.py",
-    ROOT / "trainer_hooks/miles.py",
+ADAPTERS = list((ROOT / "trainer_hooks/frameworks").rglob("*.py"))
+ALL_RULES = [
+    (feature, framework, rule)
+    for framework, table in ((SLIME, RULES), (SLIME, SLIME.rules), (MILES, MILES.rules))
+    for feature, rules in table.items()
+    for rule in rules
 ]
-ALL_RULES = [(feature, framework, rule) for (feature, framework), own in RULES.items() for rule in own]
 
 
 def calls(function):
@@ -35,37 +32,40 @@ def calls(function):
     return [node for node in nodes if ast.unparse(node.func).endswith(function)]
 
 
-@pytest.mark.parametrize("version", TESTED)
-def test_a_version_has_every_option_that_we_read_except_those_that_its_record_lists(version):
-    """A renamed option would silently read as None, and its rule would never fire."""
-    ours = option_uses(version)
-    assert len(TESTED) == 2 and len(ours.optional) > 50 and len(ours.required) > 50
-    absent = (ours.optional | ours.required) - options_of(version)
-    assert sorted(absent) == read_record(version)["absent_options"], f"adapt our code, or edit {version}.json"
+def test_the_view_reads_later_changes_and_writes_nothing():
+    options = view(args := Namespace(save="a"))
+    args.save = "b"
+    assert options.save == options["save"] == "b"
+    with pytest.raises(AttributeError, match="read-only"):
+        options.save = "c"
+    assert vars(args) == {"save": "b"}
 
 
-@pytest.mark.parametrize("version", sorted(set(VERSIONS) - set(TESTED)))
-def test_options_that_a_later_version_has_removed_are_read_as_optional(version):
-    removed = options_of(read_record(version)["like"]) - options_of(version)
-    assert option_uses(version).required & removed == set()
+def test_an_absent_option_has_the_value_that_the_adapter_declares_and_any_other_raises():
+    use_adapter(adapter_of("slime", 0, 4))
+    options = view(Namespace(keep_old_actor=True))
+    assert (options.rollout_global_dataset, options.keep_old_actor, options.sglang_pp_size) == (True, True, None)
+    assert "update_weights_interval" in options and "fp8_recipe" not in options
+    with pytest.raises(ConfigError, match="this slime lacks these options, on which the plugin relies: fp8_recipe. "):
+        rule_problems(
+            Namespace(**dict.fromkeys({rule.name for rule in RULES[rules.CELLS]} - {"fp8_recipe"})), rules.CELLS
+        )
 
 
-def test_no_option_is_absent_from_every_version():
-    """Such a name is misspelled, except this one, which slime sets while it runs."""
-    absent = {name for version in TESTED for name in read_record(version)["absent_options"]}
-    assert absent.difference(*map(options_of, VERSIONS)) == {"update_weight_start_version"}
+def test_the_launcher_names_every_option_that_a_fork_has_lost():
+    use_adapter(adapter_of("slime", 0, 4))
+    complete = dict.fromkeys(Options.__annotations__)
+    require_options(Namespace(**complete))
+    with pytest.raises(ConfigError, match="relies: qk_clip, spec. .*--custom-config-path.*slime v0.4.0"):
+        require_options(Namespace(**{name: None for name in complete.keys() - {"spec", "qk_clip"}}))
 
 
-def test_a_rule_for_one_framework_names_an_option_of_that_framework():
-    for name in ("slime", "miles"):
-        own = {rule.name for _, framework, rule in ALL_RULES if framework == name}
-        assert own.difference(*(options_of(version) for version in VERSIONS if version.startswith(name))) == set()
-
-
-def test_the_launcher_applies_every_part_of_the_table():
-    applications = calls(("rule_problems", "broken_rules"))
-    keys = {tuple(eval(ast.unparse(one), vars(rules)) for one in call.args[1:]) for call in applications}
-    assert {(*key, rules.BOTH)[:2] for key in keys} == RULES.keys()
+def test_the_launcher_applies_the_rules_of_every_feature():
+    applied = {
+        eval(ast.unparse(call.args[1]), vars(rules) | {"feature": rules.SKIP})
+        for call in calls(("rule_problems", "broken_rules"))
+    }
+    assert applied == {feature for feature, _, _ in ALL_RULES}
 
 
 def test_no_stand_in_for_a_framework_function_drops_unknown_arguments():
@@ -92,7 +92,9 @@ def test_no_option_is_read_with_an_unchecked_default():
     assert [ast.unparse(call) for call in reads + calls("args).get")] == []
 
 
-@pytest.mark.parametrize(("feature", "framework", "rule"), ALL_RULES, ids=lambda one: getattr(one, "flag", one))
+@pytest.mark.parametrize(
+    ("feature", "framework", "rule"), ALL_RULES, ids=lambda one: getattr(one, "flag", getattr(one, "package", one))
+)
 def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
     def problems(value):
         # These options meet the condition of every rule.
@@ -102,7 +104,8 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
         others |= dict(actor_num_nodes=1, actor_num_gpus_per_node=4)
         others["fp8"] = rule.name == "fp8_recipe"
         args = Namespace(**others | {"update_weight_transport": "disk", rule.name: value})
-        return rule_problems(args, feature, framework)
+        use_adapter(framework if rule in framework.rules.get(feature, ()) else faked(framework, rules={}))
+        return rule_problems(args, feature)
 
     rejected = rule.flag.partition(" ")[2]
     (problem,) = problems(rejected or "other")
@@ -124,9 +127,9 @@ def test_only_saves_that_would_fail_are_refused(works):
     options = dict(save="saved", dist_ckpt_optim_fully_reshardable=True, use_precision_aware_optimizer=True)
     options |= dict(async_save=True, custom_megatron_post_save_hook_path="own.hook")
     options |= dict(actor_num_nodes=1, actor_num_gpus_per_node=4, num_trainer_cells=2)
-    for framework in (rules.BOTH, "miles"):
-        assert len(rule_problems(Namespace(**options), rules.CELLS, framework)) == 1
-        assert rule_problems(Namespace(**options | works), rules.CELLS, framework) == []
+    use_adapter(MILES)
+    assert len(rule_problems(Namespace(**options), rules.CELLS)) == 2
+    assert rule_problems(Namespace(**options | works), rules.CELLS) == []
 
 
 def test_settings_are_plain_values_that_copies_do_not_share():

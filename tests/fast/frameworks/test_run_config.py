@@ -9,17 +9,20 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from fake_framework import SLIME, faked, table
 from megatron.training import async_utils, checkpointing, global_vars
 from megatron.training.argument_utils import _default_config_from_args
 from megatron.training.config import CheckpointConfig
 from megatron.training.state import TrainState
 from megatron_retention import finish_save
 
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, track
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.rank.state import _without
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.targets import Target
 
 
 def options_with(**changes):
@@ -59,7 +62,8 @@ def loaded_rollout(directory):
 def patch_loads(monkeypatch):
     for name in {"read_metadata", "_resolve_load_iteration"} & vars(checkpointing).keys():
         monkeypatch.setattr(checkpointing, name, getattr(checkpointing, name))  # This undoes the patches afterward.
-    load_chosen_checkpoint(global_vars)
+    use_adapter(faked(SLIME, targets=table(get_args=Target(global_vars.__name__, "get_args"))))
+    load_chosen_checkpoint()
 
 
 @pytest.mark.parametrize(("in_cell", "kept"), [(False, [2]), (True, [1, 2])])

@@ -9,12 +9,14 @@ from types import SimpleNamespace
 
 import pytest
 import yaml
+from fake_framework import ADAPTERS
 from saving_runs import Script, rollouts_in
 from test_lean_steps import options
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.heartbeat import HEARTBEAT_FILE
 from trainer_hooks.events.log import EventLog
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
@@ -72,7 +74,7 @@ def test_the_run_saves_and_resumes_in_its_directory_and_begins_as_the_script_wou
 ):
     assert expand(script) == (Path("old/iter_0000007") if passes_over else None)
     assert last("--load") == last("--save") == str(tmp_path / "run/checkpoints") and last("--output-dir") == "run"
-    assert initial_load(Namespace()) == begins_with and not Path("run").exists()
+    assert initial_load() == begins_with and not Path("run").exists()
 
 
 def test_explicit_options_win_and_the_others_keep_their_order(expand):
@@ -115,7 +117,7 @@ def test_a_run_that_has_begun_can_roll_back_beside_the_scripts_old_checkpoints(e
     Path("run").mkdir()
     Path("run/events.jsonl").touch()
     assert expand("--ref-load base --load old --save old --ckpt-step 3 --output-dir ./run") is None
-    assert last("--ckpt-step") == "3" and initial_load(Namespace()) is None
+    assert last("--ckpt-step") == "3" and initial_load() is None
 
 
 def test_a_save_from_the_custom_config_is_refused():
@@ -157,10 +159,10 @@ def defaults_of(monkeypatch, framework="slime", unread=((), ()), **given):
     monkeypatch.setattr(defaults, "unread_code", lambda *_: UnreadCode(*unread))
     plain = dict(run_dir="run", lean_steps=False, no_lean_steps=False, true_on_policy=False, save="run/checkpoints")
     plain |= dict(low_memory_logprobs=False, no_low_memory_logprobs=False, recovery_save_interval=None)
-    args, installed = options(**plain | given), Installed(framework, "")
+    args, installed = options(**plain | given), Installed(use_adapter(ADAPTERS[framework]))
     reasons = (
-        defaults.choose_lean_steps("slime", installed, args),
-        defaults.choose_low_memory_logprobs(framework, installed, args),
+        defaults.choose_lean_steps(installed, args),
+        defaults.choose_low_memory_logprobs(installed, args),
         defaults.choose_recovery_saves(args),
     )
     saves = Settings(args).measures_recovery_interval or args.recovery_save_interval
@@ -198,7 +200,7 @@ def test_the_plan_of_a_resume_changes_no_file(tmp_path):
     before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
     args = script.parse()
     vars(args).update(num_trainer_cells=1, scratch_dir=None, lean_steps=False, true_on_policy=False)
-    plan = Plan("slime", "slime 1", Path("old/iter_0000007"), "it is so", "it is so", "it is so")
+    plan = Plan("slime 1", Path("old/iter_0000007"), "it is so", "it is so", "it is so")
     plan.loads(resume.preview_start(args))
     lines = plan.describe(args).replace(str(tmp_path), "").splitlines()
     rows = {title.strip(): text.strip() for title, _, text in (line.partition(":") for line in lines[1:])}

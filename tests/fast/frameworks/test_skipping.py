@@ -57,7 +57,7 @@ def test_everything_else_is_named_in_one_line(given, named):
 
 
 def test_the_scripts_own_hook_is_judged_where_the_launcher_has_replaced_it():
-    args = options(custom_megatron_init_path="trainer_hooks.frameworks.rank.on_policy.install")
+    args = options(custom_megatron_init_path="trainer_hooks.frameworks.init_hooks.run_init_hooks")
     assert skip_problems(args) == []
     Settings(args).given_megatron_init_path = "mine.init"
     assert [problem.partition(":")[0] for problem in skip_problems(args)] == ["--custom-megatron-init-path mine.init"]

@@ -7,12 +7,14 @@ from types import ModuleType
 
 import httpx
 import pytest
+from fake_framework import SLIME, faked, table
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.launcher import start_check
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.releases.needs import Feature
+from trainer_hooks.frameworks.targets import Feature, Target
 
 OURS, SGLANG = httpx.Response(200, json={"backend": "megatron"}), httpx.Response(200, json={"version": "0.5.17"})
 
@@ -48,8 +50,11 @@ def start(monkeypatch, replies, route="/workers", features=(Feature.ROLLOUTS,)):
     client = httpx.Client
     monkeypatch.setattr(httpx, "Client", lambda **options: client(transport=httpx.MockTransport(answer)))
     args = Namespace(cell_start_timeout=1, sglang_router_ip="router", sglang_router_port=1, rollout_http_token="secret")
-    check = start_check.StartCheck(Installed("fake 1.0", "fake v0.9"), args, features)
-    check.install("fake")
+    module = sys.modules["fake.ray.placement_group"]
+    row = Target(module.__name__, "update_weights" if hasattr(module, "update_weights") else "create_training_models")
+    framework = faked(SLIME, package="fake", release="fake v0.9", targets=table(complete_start=row))
+    check = start_check.StartCheck(Installed(use_adapter(framework)), args, features)
+    check.install()
     return check, requests
 
 

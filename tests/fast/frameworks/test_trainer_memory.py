@@ -3,8 +3,10 @@
 from argparse import Namespace
 
 import pytest
+from fake_framework import ADAPTERS
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.settings import Settings, load_function
@@ -16,7 +18,8 @@ def options(**given):
 
 
 def hooks(args, framework="slime"):
-    use_memory_hooks(framework, args)
+    use_adapter(ADAPTERS[framework])
+    use_memory_hooks(args)
     return [path.split(".")[-2] for path in Settings(args).init_hooks]
 
 
@@ -63,6 +66,6 @@ def second(args):
 def test_each_hook_runs_once_and_after_the_scripts_own():
     args = options(custom_megatron_init_path=f"{__name__}.own", calls=[])
     for name in ("first", "second", "first"):
-        add_init_hook("slime", args, f"{__name__}.{name}")
+        add_init_hook(args, f"{__name__}.{name}")
     load_function(args.custom_megatron_init_path)(args)
     assert args.calls == ["own", "first", "second"]

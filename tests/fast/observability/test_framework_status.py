@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 import ray
+from fake_framework import SLIME
 
 from trainer_hooks import run_base
 from trainer_hooks.events.log import Event
@@ -12,7 +13,6 @@ from trainer_hooks.events.log_schema import check
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
-from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.server_status import ServerStatus
 from trainer_hooks.frameworks.settings import load_function
 
@@ -30,7 +30,7 @@ def test_status_has_the_servers_and_a_request_for_one_leaves_the_trainer_cells_a
     run.groups["actor"] = SimpleNamespace(version=2, quorum=quorum, cells={}, suspend=suspended.append)
     options = dict(control_host="127.0.0.1", control_port=0, enable_fault_injection=False, num_rollout=3)
     run.start_control_api(SimpleNamespace(output_dir=tmp_path, **options))
-    timer = GenerationTimer(SimpleNamespace(rollout_function_path=OWN_ROLLOUTS[0]), 0)
+    timer = GenerationTimer(SimpleNamespace(rollout_function_path=SLIME.rollout_functions[0]), 0)
     run.log.append("refit", version=2, trainer_cell=0, rollout_cell=0, ok=True)
     run.log.append("generation_began", **timer.began(servers=3))
     for cell in (1, 2):
@@ -67,7 +67,7 @@ def test_status_has_the_servers_and_a_request_for_one_leaves_the_trainer_cells_a
     ],
 )
 def test_a_call_gives_the_servers_speed_only_if_it_has_generated_its_samples(options, has_speed):
-    args = SimpleNamespace(**{"rollout_function_path": OWN_ROLLOUTS[0]} | options)
+    args = SimpleNamespace(**{"rollout_function_path": SLIME.rollout_functions[0]} | options)
     fields = GenerationTimer(args, 0).ended([sample(5, None)])
     status = ServerStatus()
     status.see(Event(0, 0.0, "generation_ended", fields))

@@ -32,7 +32,6 @@ from written_trials import (
 
 from trainer_hooks.events import log
 from trainer_hooks.frameworks.rank import step_lines
-from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.report import run_report
 from trainer_hooks.report import trial_report as report
 
@@ -272,7 +271,6 @@ def test_every_step_of_a_rollout_with_several_is_needed(trial):
 def log_steps_in_rank(run, differences):
     """Log as a train actor of slime does, after our hook has run in it."""
     args = Namespace(scratch_dir=str(run))
-    Settings(args).framework = "slime"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(logging.getLogger("slime"), "handlers", [])
         step_lines.install(args)

@@ -14,6 +14,7 @@ from unittest import mock
 
 import ray
 import torch
+from fake_framework import MILES
 from megatron_retention import finish_save
 
 from trainer_hooks import run_base
@@ -24,7 +25,6 @@ from trainer_hooks.frameworks.checkpoints.directories import path_of, position_f
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
-from trainer_hooks.frameworks.checkpoints.roles import miles_critic_options
 from trainer_hooks.frameworks.driver import cell_group
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.rank import state
@@ -246,7 +246,7 @@ class Script:
         return args
 
     def _roles(self, args):
-        return {"actor": copy(args)} | ({"critic": miles_critic_options(args)} if args.use_critic else {})
+        return {"actor": copy(args)} | ({"critic": MILES.role_options(args, "critic")} if args.use_critic else {})
 
     def run_alone(self, rollouts, more=""):
         self.launches += 1

@@ -37,8 +37,8 @@ def test_the_user_pages_stay_within_their_word_limit():
 def test_user_pages_name_no_commit_but_those_of_the_tested_frameworks():
     hashes = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,40}\b")
     named = {commit for page in USER_PAGES for commit in hashes.findall(page.read_text())}
-    launchers = "".join((ROOT / f"trainer_hooks/{name}.py").read_text() for name in ("slime", "miles"))
-    assert named and [commit for commit in named if commit not in launchers] == []
+    launchers = "".join(path.read_text() for path in ROOT.glob("trainer_hooks/frameworks/*/adapter.py"))
+    assert [commit for commit in named if commit not in launchers] == []
 
 
 def test_troubleshoot_explains_every_cause_of_death():

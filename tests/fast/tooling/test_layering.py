@@ -2,6 +2,7 @@
 
 import ast
 import graphlib
+import re
 import sys
 from pathlib import Path
 
@@ -36,7 +37,8 @@ LAYERS = {
     ],
 }
 #: The folders of `trainer_hooks.frameworks`, lowest first. The modules beside them come before all.
-FRAMEWORK_FOLDERS = "releases checkpoints options rollouts servers rank driver restart launcher slime miles"
+FRAMEWORK_FOLDERS = "releases checkpoints options rollouts servers rank driver restart launcher "
+RELEASE_FOLDERS = "slime_0_4 slime_0_3 miles_0_2 miles_0_1"
 LEVELS = {
     f"{package}.{name}": (order, level)
     for order, (package, layers) in enumerate(LAYERS.items())
@@ -79,7 +81,7 @@ def test_no_import_runs_upward(modules):
 
 
 def test_no_import_runs_upward_among_the_folders_of_the_framework_adapters(modules):
-    prefix, folders = "trainer_hooks.frameworks.", FRAMEWORK_FOLDERS.split()
+    prefix, folders = "trainer_hooks.frameworks.", (FRAMEWORK_FOLDERS + RELEASE_FOLDERS).split()
     assert {path.parent.name for path in ROOT.glob("trainer_hooks/frameworks/*/__init__.py")} == set(folders)
 
     def position(path):
@@ -110,9 +112,45 @@ def test_no_two_classes_of_the_framework_adapters_share_a_name(modules):
 
 @pytest.mark.parametrize(("own", "other"), [("miles", "slime"), ("slime", "miles")])
 def test_a_framework_imports_nothing_from_the_other(modules, own, other):
-    inside = (f"trainer_hooks.{own}", f"trainer_hooks.frameworks.{own}.", "trainer_hooks.frameworks.servers.")
+    inside = f"trainer_hooks.{own}", f"trainer_hooks.frameworks.{own}_"
     pairs = [(name, path) for name, tree in modules.items() if name.startswith(inside) for _, path in imports(tree)]
-    assert [pair for pair in pairs if pair[1].startswith(f"trainer_hooks.frameworks.{other}.")] == []
+    assert [pair for pair in pairs if pair[1].startswith(f"trainer_hooks.frameworks.{other}_")] == []
+
+
+def knowledge_of_a_framework(tree):
+    """Yield each import of a framework, path into its package, identifier with its name, and comparison with that name."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Constant(str(text)) if re.fullmatch(r"(slime|miles)(\.[\w.]*|_\w+)?", text):
+                yield text
+            case (
+                ast.alias(name)
+                | ast.ImportFrom(str(name))
+                | ast.Name(name)
+                | ast.Attribute(_, name)
+                | ast.FunctionDef(name)
+            ):
+                yield from [name] * bool(re.search("slime|miles", name, re.IGNORECASE))
+
+
+def test_knowledge_of_a_framework_is_detected():
+    source = (
+        "from slime.ray import x\nif name == 'miles' or uses_miles_router(): load('slime.utils.misc')\nsay('In Miles')"
+    )
+    assert sorted(knowledge_of_a_framework(ast.parse(source))) == [
+        "miles",
+        "slime.ray",
+        "slime.utils.misc",
+        "uses_miles_router",
+    ]
+
+
+def test_only_the_folders_of_the_releases_know_a_framework(modules):
+    releases = tuple(f"trainer_hooks.frameworks.{folder}." for folder in RELEASE_FOLDERS.split())
+    shared = {
+        name for name in modules if name.startswith("trainer_hooks.frameworks.") and not name.startswith(releases)
+    }
+    assert [(name, known) for name in sorted(shared) for known in knowledge_of_a_framework(modules[name])] == []
 
 
 def test_source_imports_no_test_code(modules):

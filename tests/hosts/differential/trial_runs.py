@@ -22,6 +22,7 @@ from cells import group_of, object_store, rollout_data
 from drawn_options import BATCH, ROLLOUTS, STEPS, Trial
 from framework_modules import framework_module
 from inspected_actor import InspectedActor
+from installed_framework import installed
 from moe_job import make_moe_job
 from worlds import Harness, actor_arguments, other_models
 
@@ -228,9 +229,7 @@ class Job:
         given += self._critic_options(save=f"{self.directory}/saved-critic")
         args = self._parse("cells", gpus, [*given, *more], add_launcher_arguments).args
         run_of.cache_clear()
-        launch.use_trainer_cells(
-            importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK, args, Plan(FRAMEWORK, "")
-        )
+        launch.use_trainer_cells(installed(), args, Plan(""))
         places = (None, list(range(gpus)), list(range(gpus)))
         groups: list[Any] = []
         with forked.cluster(str(self.directory / "ranks.log")), object_store():

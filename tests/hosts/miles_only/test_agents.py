@@ -98,7 +98,7 @@ def learn(checkpoint: Path) -> tuple[list[int], torch.Tensor]:
 @contextlib.contextmanager
 def session_server(args: Any, engines: Sequence[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Start the session server and Miles' router as its rollout manager does. The router's first server is dead."""
-    from trainer_hooks.frameworks.miles.servers import _replace_proxies
+    from trainer_hooks.frameworks.miles_0_1.servers import _replace_proxies
 
     starter = framework_module("ray.rollout.router_manager")
     for name in ("run_miles_router", "run_session_server"):

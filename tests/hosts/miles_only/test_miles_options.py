@@ -19,7 +19,7 @@ from scripts import alone
 from megatron_rollout.serve import args as serve_args
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks import miles
+from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 
 pytestmark = pytest.mark.only("miles-v0.2.1")
@@ -34,7 +34,7 @@ def imported_once() -> None:
 def parsed(job: Path, more: str) -> Any:
     given = ["--rollout-backend", "megatron", "--num-gpus-per-node", "4", *more.split()]
     sys.argv = ["train.py", *options(job, *live_options(job), *given, generates=True)]
-    install(miles.FRAMEWORK)
+    install(installed_adapter("miles"))
     return framework_module("utils.arguments").parse_args()
 
 

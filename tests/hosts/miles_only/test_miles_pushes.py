@@ -23,7 +23,7 @@ from trainer_hooks.events.log import read_events
 )
 def test_what_keeps_failing_is_left_out(fails, deaths, refits, dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
-    from trainer_hooks.frameworks.miles import cells as managed
+    from trainer_hooks.frameworks.miles_0_1 import cells as managed
     from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 
     class FailingRank(managed.MilesRank):
@@ -49,7 +49,7 @@ def test_what_keeps_failing_is_left_out(fails, deaths, refits, dense, tmp_path, 
 @pytest.mark.only("miles-v0.1.0")
 def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
-    from trainer_hooks.frameworks.miles import cells as managed
+    from trainer_hooks.frameworks.miles_0_1 import cells as managed
 
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
@@ -91,7 +91,7 @@ def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_pa
 @pytest.mark.only("miles-v0.1.0")
 def test_a_server_that_hangs_while_it_disconnects_is_replaced(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import weight_update
-    from trainer_hooks.frameworks.miles import cells as managed
+    from trainer_hooks.frameworks.miles_0_1 import cells as managed
 
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(weight_update, "LEAVE_BROADCAST_S", 0.0)

@@ -9,6 +9,7 @@ from scripts import alone
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks import miles
+from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 
 pytestmark = pytest.mark.only("miles-v0.1.0")
@@ -24,14 +25,14 @@ def submitted_job():
     utils, commands = framework_module("utils.external_utils.command_utils"), []
     for name in [name for name in vars(utils) if name.startswith("exec_command")]:
         setattr(utils, name, lambda command, **_: commands.append(command) or "0")  # Record, and run nothing.
-    miles.submit("--num-trainer-cells 2")
+    use_adapter(installed_adapter("miles")).submit("--num-trainer-cells 2")
     utils.execute_train("--lr 1", 1, "qwen3-4B")
     return commands[-1]
 
 
 def parsed(job, more):
     sys.argv = ["train.py", *options(job, *live_options(job), "--rollout-backend", "megatron", *more, generates=True)]
-    install(miles.FRAMEWORK)
+    install(installed_adapter("miles"))
     return framework_module("utils.arguments").parse_args()
 
 

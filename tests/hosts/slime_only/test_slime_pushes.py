@@ -17,7 +17,7 @@ def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, error=Non
     """Run an update in which `fails(cell, engine)` decides. Return (cell, engine, success) of each push, and the deaths."""
     from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.rank.engine_guard import EngineLost
-    from trainer_hooks.frameworks.slime import cells as slime_cells
+    from trainer_hooks.frameworks.slime_0_4 import cells as slime_cells
 
     class FailingRank(slime_cells.SlimeRank):
         def push(self, version, engines, *rest):
@@ -25,7 +25,7 @@ def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, error=Non
                 raise error or EngineLost("the network is down")
             return {}
 
-    monkeypatch.setattr(slime_cells.SlimeCells, "_rank_class", FailingRank)
+    monkeypatch.setattr(slime_cells.SlimeCells, "rank_class", FailingRank)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     manager = ManagerWithoutSpares([(RecordingEngine(tmp_path / str(number)), 1, number) for number in range(2)])
     with cells.cells_of(dense, tmp_path, *options, manager=manager, **layout) as (group,):

@@ -8,6 +8,9 @@ import pytest
 import ray
 import torch
 
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.slime_0_4 import batches
+
 
 def make_batch(rng, count):
     lengths = [rng.randint(2000, 4000) for _ in range(count)]
@@ -29,7 +32,7 @@ def make_batch(rng, count):
 @pytest.mark.parametrize(("count", "steps"), [(9, [[0, 3, 4], [5, 6, 7, 8]]), (1, [[0, 1]]), (2, [[2, 2], [1, 2]])])
 def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     from trainer_hooks.frameworks.driver import schedule
-    from trainer_hooks.frameworks.slime import manager as slime_manager
+    from trainer_hooks.frameworks.slime_0_4 import batches
     from trainer_hooks.frameworks.stored_batch import STORED, with_filler
 
     objects = []
@@ -38,15 +41,19 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     args = SimpleNamespace(global_batch_size=4, balance_data=False, balance_by_flops=False)
     config = dict(dp_size=2, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
     args.use_dynamic_batch_size, args.max_tokens_per_gpu = True, 12_000
-    batch, module, sizes = make_batch(random.Random(count), count), slime_manager.splitter().module, [4] * len(steps)
+    batch, module, sizes = (
+        make_batch(random.Random(count), count),
+        adapter().targets.build_dp_schedule.owner,
+        [4] * len(steps),
+    )
     padded = with_filler(batch)[0]
     lengths = [len(tokens) for tokens in padded["tokens"]]
     expected = schedule._schedule(module.build_dp_schedule, args, config, lengths, padded["rollout_ids"], steps, count)
     with monkeypatch.context() as patched:  # slime's own split, with the cell's steps.
         planned = expected.partitions, expected.micro_batches, expected.counts, sizes
         patched.setattr(module, "build_dp_schedule", lambda *_, **__: planned)
-        boxes = slime_manager.splitter().split(args, config, padded)
-    stored = slime_manager.splitter().store(args, batch)
+        boxes = batches.split(args, config, padded)
+    stored = batches.store(args, batch)
     assert len(pickle.dumps(stored)) < 1000
     found = schedule.schedule_cell(
         module.build_dp_schedule, args, config, stored[STORED], steps, global_batch_sizes=sizes
@@ -59,7 +66,6 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
 
 @pytest.mark.only("slime")
 def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monkeypatch):
-    from trainer_hooks.frameworks.slime import manager as slime_manager
     from trainer_hooks.frameworks.stored_batch import STORED
 
     converted, as_tensor = [], torch.as_tensor
@@ -72,7 +78,7 @@ def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monke
         rollout_log_probs=[[-0.1, 0], [float("-inf"), -1e-50], []],
         rollout_ids=[0, 1, 2],
     )
-    stored = slime_manager.splitter().store(SimpleNamespace(global_batch_size=3), batch)[STORED]
+    stored = batches.store(SimpleNamespace(global_batch_size=3), batch)[STORED]
     assert [row for row in converted if isinstance(row, list)] == [[1.0, 0.0]]
     _, columns = stored.shard(range(3)).load(1.0)
     for name, dtype in dict(tokens=torch.long, loss_masks=torch.int, rollout_log_probs=torch.float32).items():

@@ -76,7 +76,7 @@ async def plain_posts(stack, patches, path=None):
 
 
 async def streaming(stack, patches):
-    from trainer_hooks.frameworks.slime.request_migration import retry_streams
+    from trainer_hooks.frameworks.slime_0_4.request_migration import retry_streams
 
     owner = module("rollout.sglang_streaming_rollout")
     patches.setattr(owner, "generate_streaming", owner.generate_streaming)
@@ -396,7 +396,7 @@ async def tool_agent(base_url, prompt, request_kwargs, **_):
 
 def session_args(stack, patches, agent=f"{__name__}.tool_agent", **options):
     """Start a session server in front of the stack's router, and return the options of a run with it."""
-    from trainer_hooks.frameworks.miles.sessions import RetryingSessionServer
+    from trainer_hooks.frameworks.miles_0_1.sessions import RetryingSessionServer
 
     own = dict(use_session_server=True, custom_agent_function_path=agent, session_server_ip="127.0.0.1")
     own["custom_generate_function_path"] = "miles.rollout.generate_hub.agentic_tool_call.generate"

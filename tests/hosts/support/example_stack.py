@@ -186,7 +186,7 @@ class Stack:
                 asyncio.run_coroutine_threadsafe(tap.start(), self.loop).result(60)
         self.script, urls = script, {tap.url for tap in self.taps}
         if router == "miles":
-            from trainer_hooks.frameworks.miles.router import RetryingRouter
+            from trainer_hooks.frameworks.miles_0_1.router import RetryingRouter
 
             self.ports["miles"] = self.serve(RetryingRouter(self.args()).app)
             for tap in self.taps:

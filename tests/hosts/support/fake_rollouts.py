@@ -23,6 +23,7 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit.staleness import AheadRules
 from trainer_hooks.events.log import Event
+from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
@@ -160,7 +161,7 @@ def parsed(job, more, script="train.py"):
         patched.setattr(sys, "argv", [script, *options(job, *live_options(job), *given.split(), generates=True)])
         patched.setattr(parser, "parse_args", parser.parse_args)
         patched.setattr(inspect, "getsource", _source)  # Megatron reads its help texts from its source.
-        install(pkgutil.resolve_name(f"trainer_hooks.{FRAMEWORK}.FRAMEWORK"))
+        install(installed_adapter(FRAMEWORK))
         return parser.parse_args()
 
 

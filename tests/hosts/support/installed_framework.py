@@ -12,14 +12,16 @@ from typing import NamedTuple
 
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
+from trainer_hooks.frameworks.releases.installed import Installed
 
 
 @functools.cache
 def installed():
-    return importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK.for_installed_version().installed()
+    return Installed(use_adapter(installed_adapter(FRAMEWORK)))
 
 
 class Start(NamedTuple):
@@ -37,7 +39,7 @@ def start(argv):
         logging.getLogger("trainer_hooks").addHandler(logging.StreamHandler(messages))
         try:
             with contextlib.redirect_stderr(messages), contextlib.redirect_stdout(io.StringIO()):
-                install(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK)
+                install(installed_adapter(FRAMEWORK))
                 options = vars(importlib.import_module(f"{FRAMEWORK}.utils.arguments").parse_args())
         except ConfigError as refusal:
             error = str(refusal)
@@ -52,4 +54,4 @@ def start(argv):
 def use_omissions(args):
     """Apply --lean-steps and --skip-zero-advantages, if the launcher would in this tree."""
     if gate_omissions(installed(), args):
-        use_lean_steps(FRAMEWORK, args)
+        use_lean_steps(args)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import importlib.util
 import json
 import subprocess
 import tempfile
@@ -60,7 +61,8 @@ def imports(source: Source, module: str) -> set[str]:
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            owner = source.imported_module(module, node)
+            parent = module if source.file_of(module).name == "__init__.py" else module.rpartition(".")[0]
+            owner = importlib.util.resolve_name("." * node.level + (node.module or ""), parent)
             names |= {owner, *(f"{owner}.{alias.name}" for alias in node.names)}
     return {name for name in names if name.partition(".")[0] == source.package.name and source.file_of(name)}
 

@@ -16,7 +16,6 @@ from unrounded_gradient import use_unfused_cross_entropy
 from worlds import Harness, TrainActor, World, answers, call, without_failures
 
 from tests.chaos.testbed import job as jobs
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, smallest_cell
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.process import gradients
@@ -108,7 +107,7 @@ def started(
         return [word for word in options(directory, *given, gpus=ranks) if not (is_tied and "--untie" in word)]
 
     with Harness(job, *f"{ONE_STEP} {more}".split(), options=command, add=add_launcher_arguments) as host:
-        use_memory_hooks(FRAMEWORK, host.args)
+        use_memory_hooks(host.args)
         roles = ("critic", "actor") if host.args.use_critic else ("actor",)
         host.worlds = [World(actor, host.args_of(role), ranks, host.log, role) for role in roles]
         without_failures(answers(host.worlds))

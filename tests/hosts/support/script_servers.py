@@ -32,7 +32,7 @@ def command_of(start):
 def _start_first_server(args):
     engine = framework_module("backends.sglang_utils.sglang_engine")
     place = dict(dist_init_addr="127.0.0.1:1", nccl_port=2, host="127.0.0.1", port=3, base_gpu_id=0)
-    process.use_our_server(engine, args, None)
+    process.use_our_server(args, None)
     with mock.patch.object(process, "_spawn", carry):
         process.start_server(args, engine.ServerArgs(**engine._compute_server_args(args, 0, **place)[0]))
 

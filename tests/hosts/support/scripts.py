@@ -42,16 +42,16 @@ from megatron_rollout.config.flags import ConfigError  # noqa: E402
 from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from tests.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
+from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
 from trainer_hooks.frameworks.launcher.step_gate import refuse_unread_code, unread_code  # noqa: E402
 from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402
-from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems  # noqa: E402
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems  # noqa: E402
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems  # noqa: E402
-from trainer_hooks.frameworks.releases.miles_version import has_command_backends  # noqa: E402
 
 LIMIT_S = 60
-LAUNCHER = importlib.import_module(f"trainer_hooks.{FRAMEWORK}")
+ADAPTER = use_adapter(installed_adapter(FRAMEWORK))
 #: Arguments that some scripts require, by the end of their path.
 WORDS = {
     "run-glm5-disagg-profile.sh": "GLM-5 broadcast 0 10.0.0.1",
@@ -177,7 +177,7 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
         "WANDB_API_KEY": "key",
         "MILES_DATASET_TRANSFORM_ID": "1",
     }
-    if FRAMEWORK == "miles" and not has_command_backends():
+    if ADAPTER.release == "Miles v0.1.0":
         framework_module("utils.external_utils.command_utils").exec_command_multi_node = lambda *_, **__: []
     elif FRAMEWORK == "miles":
         backend = framework_module("utils.external_utils.command_utils.ray_backend.backend")
@@ -190,7 +190,7 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
         why = subprocess.run(["bash", path, *words], capture_output=True, text=True, timeout=LIMIT_S).stderr[-300:]
     else:
         try:
-            launch(LAUNCHER.FRAMEWORK, [str(path), *words, *([] if "--" in words else ["--"])])
+            launch(ADAPTER, [str(path), *words, *([] if "--" in words else ["--"])])
         except SystemExit as end:
             why = end
     if not found.exists():
@@ -289,7 +289,7 @@ def parse(words: list[str], model: dict[str, Any], directory: Path, ours: str) -
         del words[words.index(option) : words.index(option) + 1 + NEWER[option]]
     at = words.index("--hf-checkpoint") + 1
     sys.argv = ["train.py", *words[:at], str(directory / "model"), *words[at + 1 :], *ours.split()]
-    install(LAUNCHER.FRAMEWORK)
+    install(ADAPTER)
     return _parse_args()
 
 
@@ -321,11 +321,8 @@ def most_cells(args: argparse.Namespace) -> int | list[str]:
     def problems(cells: int) -> list[str]:
         own = argparse.Namespace(**vars(args) | {"num_trainer_cells": cells})
         found = trainer_cell_problems(own) + unread_problems(args, num_trainer_cells=cells)
-        if FRAMEWORK == "miles" and not found:
-            try:
-                importlib.import_module("trainer_hooks.frameworks.miles.options").check_trainer_cells(own)
-            except ConfigError as error:
-                return [line.partition("cannot run this: ")[2] or line for line in error.problems]
+        if ADAPTER.release == "Miles v0.1.0" and not found:
+            return importlib.import_module("trainer_hooks.frameworks.miles_0_1.lora_options").cell_problems(own)
         return found
 
     gpus = args.actor_num_nodes * args.actor_num_gpus_per_node
@@ -375,9 +372,9 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
         unskippable = skip_problems(argparse.Namespace(**vars(args) | {"num_trainer_cells": 1}))
         memory, inexact, cells = estimate_memory(args), exact_problems(directory), most_cells(args)
         in_cells = argparse.Namespace(**vars(args) | {"num_trainer_cells": 1 if isinstance(cells, int) else None})
-        needs_logits = low_memory_problems(FRAMEWORK, args) + unread_problems(args, low_memory_logprobs=True)
+        needs_logits = rule_problems(args, LOW_MEMORY) + unread_problems(args, low_memory_logprobs=True)
         unread = list(unread_code(installed(), args).step)
-        needs = {work: unread or options for work, options in needs_of(FRAMEWORK, in_cells).items()}
+        needs = {work: unread or options for work, options in needs_of(in_cells).items()}
         savings = unskippable + unread, needs_logits, needs
         return Example(script, model["model_type"], [], "", memory, inexact, cells, *savings)
 
@@ -410,7 +407,7 @@ def alone[T](function: Callable[..., T], *arguments: Any) -> T:
 
 
 def page(found: list[Example]) -> str:
-    return render(found, {"miles": "Miles", "slime": "slime"}[FRAMEWORK], LAUNCHER.TESTED)
+    return render(found, {"miles": "Miles", "slime": "slime"}[FRAMEWORK], ADAPTER.tested_commits[0])
 
 
 if __name__ == "__main__":

@@ -39,13 +39,11 @@ from trainer_hooks.audit import audit  # noqa: E402
 from trainer_hooks.events.log import read_events  # noqa: E402
 from trainer_hooks.frameworks.options.args import add_launcher_arguments  # noqa: E402
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER  # noqa: E402
-from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
-from trainer_hooks.frameworks.releases.needs import Feature  # noqa: E402
 
 ROLLOUTS = 4
 KILL = "before_vote:SIGKILL:trainer:1@1"
 #: Only these trees' train actors can run outside Ray.
-HAS_HARNESS = FRAMEWORK == "slime" or (has_rollout_manager() and installed().has(Feature.CELLS))
+HAS_HARNESS = FRAMEWORK == "slime" or installed().adapter.release == "Miles v0.1.0"
 
 
 def write_job(job):

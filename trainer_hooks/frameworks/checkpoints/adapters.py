@@ -17,6 +17,7 @@ from typing import Any, NotRequired, TypedDict
 from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.events.formats import ADAPTER_STATE_FORMAT, check_format
 from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import Settings, describe_optimizer
 
 #: Miles' file with the first rank's part of the adapter.
@@ -46,17 +47,18 @@ class Manifest(TypedDict):
 
 def layout_of(args: Namespace, cell_size: int) -> dict[str, object]:
     """Return the options that must be unchanged for a run to load its ranks' files. The number of cells may change."""
+    options = view(args)
     return {
         "GPUs per trainer cell": cell_size,
-        "--tensor-model-parallel-size": args.tensor_model_parallel_size,
-        "--pipeline-model-parallel-size": args.pipeline_model_parallel_size,
-        "--expert-model-parallel-size": args.expert_model_parallel_size,
-        "--expert-tensor-parallel-size": args.expert_tensor_parallel_size,
-        "--optimizer": args.optimizer,
-        "--lora-rank": args.lora_rank,
-        "--lora-alpha": args.lora_alpha,
-        "--lora-type": args.lora_type,
-        "--target-modules": sorted(args.target_modules or ()),
+        "--tensor-model-parallel-size": options.tensor_model_parallel_size,
+        "--pipeline-model-parallel-size": options.pipeline_model_parallel_size,
+        "--expert-model-parallel-size": options.expert_model_parallel_size,
+        "--expert-tensor-parallel-size": options.expert_tensor_parallel_size,
+        "--optimizer": options.optimizer,
+        "--lora-rank": options.lora_rank,
+        "--lora-alpha": options.lora_alpha,
+        "--lora-type": options.lora_type,
+        "--target-modules": sorted(options.target_modules or ()),
     }
 
 

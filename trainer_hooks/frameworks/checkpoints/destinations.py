@@ -24,7 +24,7 @@ from trainer_hooks.frameworks.checkpoints.initial_weights import given_directori
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.refusals import new_directories
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}")
 #: The locks that this process holds until it ends or restarts, by directory.
@@ -39,14 +39,14 @@ def check_destinations(roles: Mapping[str, Namespace], history: History, first_r
         history: The run's event log, which is empty for a new run and without cells.
     """
     actor = roles["actor"]
-    if option(actor, "scratch_dir"):  # Its directory is marked as one that later runs overwrite.
+    if view(actor).scratch_dir:  # Its directory is marked as one that later runs overwrite.
         return
     problems = [
         _explain_checkpoints(role, args, actor)
         for role, args in roles.items()
         if _saves(args) and _has_checkpoint(args) and not _owns_checkpoints(args, actor, history)
     ]
-    if _saves(actor) and option(actor, "save_hf") and not option(actor, "debug_rollout_only"):
+    if _saves(actor) and view(actor).save_hf and not view(actor).debug_rollout_only:
         export = next(_exports_from(actor.save_hf, first_rollout), None)
         if export is not None and not _owns_exports(actor):
             problems.append(
@@ -58,7 +58,7 @@ def check_destinations(roles: Mapping[str, Namespace], history: History, first_r
 
 def lock_saves(roles: Mapping[str, Namespace]) -> None:
     """Keep other launches out of the roles' directories, which may still be empty. Raise ConfigError if one is in use."""
-    for directory in {Path(args.save).resolve() for args in roles.values() if _saves(args)} - _locks.keys():
+    for directory in {Path(view(args).save).resolve() for args in roles.values() if _saves(args)} - _locks.keys():
         try:
             directory.mkdir(parents=True, exist_ok=True)
             _locks[directory] = lock(directory)
@@ -72,13 +72,14 @@ def lock_saves(roles: Mapping[str, Namespace]) -> None:
 
 def _saves(args: Namespace) -> bool:
     """Return whether a role may write to its --save. Cells also save without an interval, before a restart."""
-    has_occasion = any(option(args, name) for name in ("save_interval", "save_trigger_sentinel", "num_trainer_cells"))
-    return bool(option(args, "save") and has_occasion and option(args, "num_rollout") != 0)
+    options = view(args)
+    has_occasion = any(options[name] for name in ("save_interval", "save_trigger_sentinel", "num_trainer_cells"))
+    return bool(options.save and has_occasion and options.num_rollout != 0)
 
 
 def _has_checkpoint(args: Namespace) -> bool:
     """Return whether a role's --save has a complete checkpoint of any run, or a converted model that a save would hide."""
-    directory, latest = args.save, tracked(args.save)
+    directory, latest = view(args).save, tracked(view(args).save)
     if latest is not None and path_of(directory, latest).is_dir() and not directories.is_torn(directory, latest):
         return True  # Only the tracker file shows that a checkpoint of FSDP or of the legacy format is complete.
     if any(directories.is_complete(directory, rollout) for rollout in finish_times(directory)):
@@ -91,32 +92,34 @@ def _has_checkpoint(args: Namespace) -> bool:
 
 def _owns_checkpoints(args: Namespace, actor: Namespace, history: History) -> bool:
     """Return whether a role may replace the checkpoints in its --save."""
-    adapter = option(args, "lora_adapter_path")
-    if adapter and Path(adapter).resolve().is_relative_to(Path(args.save).resolve()):
+    options = view(args)
+    adapter = options.lora_adapter_path
+    if adapter and Path(adapter).resolve().is_relative_to(Path(options.save).resolve()):
         return True
-    if is_same_directory(option(args, "load"), args.save) or history.knows(args.save):
+    if is_same_directory(options.load, options.save) or history.knows(options.save):
         return True
     # A requeued `--load X --save X` starts over if it ended before the actor's first tracker file was written.
     is_in_place = any(is_same_directory(load, actor.save) for load in given_directories("--load")[-1:])
     if not is_in_place or tracked(actor.save) is not None:
         return False
-    rollouts = finish_times(args.save)
-    if is_same_directory(args.save, critic_directory(actor.save)):
-        return all(rollout < args.num_critic_only_steps for rollout in rollouts)
+    rollouts = finish_times(options.save)
+    if is_same_directory(options.save, critic_directory(actor.save)):
+        return all(rollout < options.num_critic_only_steps for rollout in rollouts)
     return args is actor and len(rollouts) == 1
 
 
 def _explain_checkpoints(role: str, args: Namespace, actor: Namespace) -> str:
     """Return that a role's --save has another run's checkpoints, and the user's choices."""
-    name, option_to_load = "--save", f"--load {args.save}"
+    options = view(args)
+    name, option_to_load = "--save", f"--load {options.save}"
     if role == "critic":
         name, option_to_load = "The critic's --save", f"it as the critic's --load, with --load {actor.save}"
-    elif adapters := sorted(Path(args.save).glob("iter_*/adapter")):
+    elif adapters := sorted(Path(options.save).glob("iter_*/adapter")):
         option_to_load = f"--lora-adapter-path {adapters[-1]}"
-    if finish_times(args.save) and not directories.tracker_of(args.save).exists():
-        option_to_load += f", and restore {directories.tracker_of(args.save)}"
+    if finish_times(options.save) and not directories.tracker_of(options.save).exists():
+        option_to_load += f", and restore {directories.tracker_of(options.save)}"
     return (
-        f"{name} {args.save} has the checkpoints of another run, which this launch would overwrite. Pass "
+        f"{name} {options.save} has the checkpoints of another run, which this launch would overwrite. Pass "
         f"{new_directories(args, of_log=False)}, or delete them. To continue from them, pass {option_to_load}."
     )
 
@@ -142,7 +145,7 @@ def _owns_exports(actor: Namespace) -> bool:
     for directory in {actor.save, *log.save_directories["actor"]}:
         for folder in Path(directory).glob("iter_" + "[0-9]" * 7):
             if (options := saved_options(directory, int(folder.name.removeprefix("iter_")))) is not None:
-                launches.append((option(options, "save"), option(options, "save_hf")))
+                launches.append((vars(options).get("save", ""), vars(options).get("save_hf", "")))
     if not launches:  # FSDP's checkpoints and adapters hold no options, and earlier releases logged no exports.
         return _has_checkpoint(actor)
     relative = os.path.relpath(actor.save_hf, actor.save) if _has_checkpoint(actor) else None
@@ -155,7 +158,7 @@ def _owns_exports(actor: Namespace) -> bool:
 
 def _all_launches(args: Namespace) -> LogReplay:
     """Replay the event logs of a run with cells, including those that it set aside when it started over."""
-    if not (option(args, "num_trainer_cells") and option(args, "output_dir")):
+    if not (view(args).num_trainer_cells and view(args).output_dir):
         return LogReplay(())
     log = Path(args.output_dir, "events.jsonl")
     return LogReplay(readable_events([*earlier_logs(log), log]))

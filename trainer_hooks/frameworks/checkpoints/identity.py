@@ -16,7 +16,8 @@ from typing import Any
 
 from trainer_hooks.frameworks.checkpoints import adapters, directories
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of, tracked
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -47,13 +48,14 @@ def _read[T](reader: Callable[[Path], T], path: Path) -> T | None:
 
 def loaded_rollout(args: Namespace) -> int | None:
     """Return the rollout of the training checkpoint that a role's options select, or None if they select only weights."""
-    if (resumed := resumed_rollout(args, option(args, "load"))) is not None:
+    options = view(args)
+    if (resumed := resumed_rollout(args, options.load)) is not None:
         return resumed
-    latest = None if option(args, "finetune") else tracked(option(args, "load"))
+    latest = None if options.finetune else tracked(options.load)
     if latest is None:
         return None
-    step = option(args, "ckpt_step")
-    if step is None or (step == 0 and not directories.tracks_adapters(args.load)):  # Megatron takes 0 for no step.
+    step = options.ckpt_step
+    if step is None or (step == 0 and not directories.tracks_adapters(options.load)):  # Megatron takes 0 for no step.
         return latest
     return int(step)
 

@@ -6,15 +6,14 @@ argparse keeps the last value. While that directory is empty, the frameworks wou
 from __future__ import annotations
 
 import argparse
-import contextlib
 import logging
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
 
-from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, tracker_of
+from trainer_hooks.frameworks.option_view import view
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +25,7 @@ def given_directories(flag: str) -> list[str]:
     return list(parser.parse_known_args(sys.argv[1:])[0].values)
 
 
-def initial_load(args: argparse.Namespace) -> str | None:
+def initial_load() -> str | None:
     """Return the latest --load before the last one that holds a model, or None.
 
     The checkpoints in one of the command's --save directories do not count, because they are another run's.
@@ -35,35 +34,28 @@ def initial_load(args: argparse.Namespace) -> str | None:
     saves = given_directories("--save")
     for load in reversed(earlier) if last else ():  # `--load=` clears the option.
         is_run = holds_checkpoints(load) and any(is_same_directory(load, save) for save in saves)
-        if _holds_model(args, load) and not is_run:
+        if _holds_model(load) and not is_run:
             return load
     return None
 
 
-def _holds_model(args: argparse.Namespace, directory: str | None) -> bool:
+def _holds_model(directory: str | None) -> bool:
     """Return whether the framework would load a model or an adapter from this --load."""
     if not directory:
         return False
-    is_miles = hasattr(args, "critic_load")
-    slimes_files = (
-        "config.json",
-        "rollout/current.json",
-    )  # A Hugging Face model, or slime 0.4.0's pointer to a branch.
-    return tracker_of(directory).exists() or (not is_miles and any(Path(directory, n).exists() for n in slimes_files))
+    return tracker_of(directory).exists() or any(Path(directory, name).exists() for name in adapter().model_files)
 
 
-def parse_with_initial_weights[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
-    """Call `parse`, which is the `parse_args` of the module `arguments`, with `initial_load` in place of an empty --load."""
+def parse_with_initial_weights[T](parse: Callable[[], T]) -> T:
+    """Call `parse`, which is the framework's parser, with `initial_load` in place of an empty --load."""
     if len(given_directories("--load")) < 2:
         return parse()
 
-    def validate(original: Original, args: argparse.Namespace, *more: object, **named: object) -> object:
+    def choose_load(args: argparse.Namespace) -> None:
         """Begin with the script's own --load while the last one is empty."""
-        if not _holds_model(args, args.load) and (load := initial_load(args)):
+        if not _holds_model(view(args).load) and (load := initial_load()):
             logger.warning("The last --load has no checkpoint to resume from, so the initial weights are in %s.", load)
             args.load = load
-        return original(args, *more, **named)
 
-    with contextlib.ExitStack() as patches:
-        wrapper_of(arguments, ("slime_validate_args", "miles_validate_args"), until=patches)(validate)
+    with adapter().around_validation(choose_load):
         return parse()

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import importlib
 import os
-from types import ModuleType
 
 from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 
 
-def load_chosen_checkpoint(model: ModuleType) -> None:
+def load_chosen_checkpoint() -> None:
     """Make Megatron in this rank load the checkpoint chosen for the resume, whatever the tracker file names.
 
     --ckpt-step cannot do this: it cannot name rollout 0, and would also apply to the reference model.
@@ -21,7 +21,7 @@ def load_chosen_checkpoint(model: ModuleType) -> None:
     def read_chosen(original: Original, tracker: str, *arguments: object, **options: object) -> object:
         """Load the checkpoint that a resume has chosen, so that no file changes before that has worked."""
         tracked = original(tracker, *arguments, **options)
-        rollout = resumed_rollout(model.get_args(), os.path.dirname(tracker))
+        rollout = resumed_rollout(adapter().targets.get_args.get()(), os.path.dirname(tracker))
         return tracked if rollout is None else (rollout, False)
 
     checkpointing = importlib.import_module("megatron.training.checkpointing")

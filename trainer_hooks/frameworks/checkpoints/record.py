@@ -9,7 +9,6 @@ import logging
 import zlib
 from argparse import Namespace
 from collections.abc import Collection, Mapping, Sequence
-from types import ModuleType
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import torch.distributed as dist
@@ -22,9 +21,11 @@ from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.state import named_tensors, raw_tensor
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.background import shards_of
 from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import Settings
 
 if TYPE_CHECKING:
@@ -56,10 +57,12 @@ class CheckpointRecord:
         #: The layers of the model that is being saved or loaded.
         self._layers: list[object] = []
 
-    def install(self, model: ModuleType) -> None:
-        """Patch the framework's `model` module, which loads and saves the trained model."""
+    def install(self) -> None:
+        """Patch the framework's functions that load and save the trained model."""
+        targets = adapter().targets
+        get_args = targets.get_args.get()
 
-        @wrapper_of(model, "save_checkpoint")
+        @targets.save_checkpoint.wrapper()
         def save_with_record(
             original: Original,
             rollout: int,
@@ -73,7 +76,7 @@ class CheckpointRecord:
             parts = [(0, 0)] * dist.get_world_size()
             dist.all_gather_object(parts, weights_part(chunks))
             position = getattr(scheduler, "num_steps", 0)
-            model.get_args().trainer_cell_record = _Record(weights=dict(parts), schedule=position)
+            get_args().trainer_cell_record = _Record(weights=dict(parts), schedule=position)
             original(rollout, chunks, optimizer, scheduler, **options)
 
         # The optimizer is compared as it is stored, because some optimizers convert their state when they load it.
@@ -96,7 +99,7 @@ class CheckpointRecord:
             paths = list(_optimizer_shards(sharded_state_dict))
             state = original(sharded_state_dict, *arguments, **options)
             if paths:
-                _verify_optimizer(model.get_args(), state, paths, self._layers)
+                _verify_optimizer(get_args(), state, paths, self._layers)
             return state
 
         @wrapper_of("megatron.training.checkpointing", "check_checkpoint_args")
@@ -105,7 +108,7 @@ class CheckpointRecord:
             self._loaded = getattr(saved, "trainer_cell_record", None)
             original(saved, *arguments, **options)
 
-        @wrapper_of(model, "load_checkpoint")
+        @targets.load_checkpoint.wrapper()
         def load_and_verify(
             original: Original, chunks: Sequence[Module], optimizer: object, scheduler: object, **options: object
         ) -> object:
@@ -114,7 +117,7 @@ class CheckpointRecord:
             self._layers = _layers_of(chunks)
             with keeping_options(optimizer, scheduler):
                 loaded = original(chunks, optimizer, scheduler, **options)
-            self._verify(model.get_args(), chunks, getattr(scheduler, "num_steps", 0))
+            self._verify(get_args(), chunks, getattr(scheduler, "num_steps", 0))
             return loaded
 
     def _verify(self, args: Namespace, chunks: Sequence[Module], position: int) -> None:
@@ -142,8 +145,8 @@ class CheckpointRecord:
 def _damage(what: str, args: Namespace) -> CheckpointDamaged:
     """Return the error for a loaded checkpoint whose checksum differs from the saved one."""
     return CheckpointDamaged(
-        f"rank {dist.get_rank()} has loaded {what} from {args.load} than were saved there. Restore that checkpoint, or "
-        f"use an earlier one. {choices(args, args.load)}"
+        f"rank {dist.get_rank()} has loaded {what} from {view(args).load} than were saved there. Restore that "
+        f"checkpoint, or use an earlier one. {choices(args, view(args).load)}"
     )
 
 

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, latest_in
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 
 def new_directories(args: Namespace, *, of_log: bool = True) -> str:
     """Return the options that give a new run its directories. --run-dir replaces --save, so it alone can do that."""
-    if option(args, "run_dir"):
+    if view(args).run_dir:
         return "a new --run-dir"
     return "a new --output-dir and a new --save" if of_log else "a new --save"
 
@@ -33,7 +33,7 @@ def choices(args: Namespace, *directories: str | None) -> str:
 def remedy_for(history: History, args: Namespace, step: int | None = None) -> str:
     """Return the remedy text of `choices` for a run. It offers where the actor has saved `step`, or has saved last."""
     of_step = [directory for rollout, directory in history.completed["actor"] if rollout == step]
-    return choices(args, *of_step, history.last_directory("actor", option(args, "save")), option(args, "save"))
+    return choices(args, *of_step, history.last_directory("actor", view(args).save), view(args).save)
 
 
 def explain_damage(history: History, args: Namespace, rollout: int, damaged: Sequence[str]) -> str:
@@ -43,7 +43,7 @@ def explain_damage(history: History, args: Namespace, rollout: int, damaged: Seq
     points = history.resume_points(args) if history.first is not None else ()
     if earlier := [point for point in points if point < rollout]:
         remedy += f" To roll this run back instead, add --ckpt-step {max(earlier)}."
-    directory = history.last_directory("actor", option(args, "load"))
+    directory = history.last_directory("actor", view(args).load)
     problem = f"The checkpoint of rollout {rollout} cannot be loaded: {damaged[0]}{more}"
     return f"{problem}. {remedy} {choices(args, directory)}"
 
@@ -51,7 +51,7 @@ def explain_damage(history: History, args: Namespace, rollout: int, damaged: Seq
 def explain_undone_rollback(args: Namespace, rollout: int, directory: str) -> str:
     """Return that the latest checkpoint in `directory` was rolled back, and how to go on from either state."""
     flag, keep = "--output-dir", "pass another --save"
-    if option(args, "run_dir"):
+    if view(args).run_dir:
         flag, keep = "--run-dir", "do the same with the rollback's --ckpt-step"
     return (
         f"The latest checkpoint in --save {directory}, of rollout {rollout}, is one that the run has rolled back, and a "
@@ -78,7 +78,7 @@ def explain_loss(history: History, args: Namespace) -> str:
             f"{unreached} Pass the directory that now holds the latest one as --load, or add --ckpt-step {max(points)} "
             "to roll the run back."
         )
-    saves = [option(role_args, "save") for role_args in roles.values()]
+    saves = [view(role_args).save for role_args in roles.values()]
     last_saves = [history.last_directory(role, save) for role, save in zip(roles, saves, strict=True)]
     for directory in filter(None, saves + last_saves):
         latest = latest_in(directory)
@@ -93,15 +93,16 @@ def explain_loss(history: History, args: Namespace) -> str:
             "none that it can use. Check that storage and try again. If the checkpoints were moved, name their new "
             "directory in --save."
         )
-    latest = latest_in(option(args, "save"))
-    if latest is not None and latest > max(history.covered, default=-1) and history.has_saved_to(args.save):
+    options = view(args)
+    latest = latest_in(options.save)
+    if latest is not None and latest > max(history.covered, default=-1) and history.has_saved_to(options.save):
         return (
-            f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
+            f"--save {options.save} has no checkpoint of this run that its event log covers, because the log ends "
             f"before rollout {latest}."
         )
-    if option(args, "save") and option(args, "save_interval"):
+    if options.save and options.save_interval:
         remedy = "Set --recovery-save-interval N to save earlier"
-        return f"--save {args.save} has no checkpoint of this run yet, and {lost}. {remedy}."
+        return f"--save {options.save} has no checkpoint of this run yet, and {lost}. {remedy}."
     return f"There is no checkpoint, and {lost}. Set --save DIRECTORY and --save-interval N to resume automatically."
 
 

@@ -15,8 +15,9 @@ from pathlib import Path
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
 from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import option, output_option
+from trainer_hooks.frameworks.settings import output_option
 
 _WEIGHT_FILES = ("*.safetensors", "*.bin", "*.distcp", "mp_rank_*/*.pt")
 
@@ -37,7 +38,7 @@ def note_initial_weights(args: Namespace, roles: Mapping[str, Namespace]) -> Non
     state = RestartState.current()
     digest = hashlib.sha256(repr([_describe_weights(role_args) for role_args in roles.values()]).encode()).hexdigest()
     if state.is_restart and state.initial_weights != digest:
-        loads = " and ".join(dict.fromkeys(str(option(role_args, "load")) for role_args in roles.values()))
+        loads = " and ".join(dict.fromkeys(str(view(role_args).load) for role_args in roles.values()))
         raise ConfigError(
             [
                 f"The run in {output_option(args)} has failed before its first checkpoint. It does not start "
@@ -65,10 +66,11 @@ def note_checkpoint(args: Namespace, roles: Mapping[str, Namespace], history: Hi
 
 def _describe_weights(args: Namespace) -> list[tuple[str, int, int]]:
     """Return the path, the size and the modification time of each file from which a role loads its weights."""
-    folder = Path(option(args, "load") or option(args, "hf_checkpoint") or "")
+    options = view(args)
+    folder = Path(options.load or options.hf_checkpoint or "")
     with contextlib.suppress(OSError):  # A Hugging Face folder has no tracker file.
         latest = (folder / TRACKER).read_text().strip()
-        folder = path_of(str(folder), option(args, "ckpt_step") or int(latest)) if latest.isdigit() else folder / latest
+        folder = path_of(str(folder), options.ckpt_step or int(latest)) if latest.isdigit() else folder / latest
     files = [(str(folder.resolve()), 0, 0)]
     for file in sorted(file for pattern in _WEIGHT_FILES for file in folder.glob(pattern)):
         with contextlib.suppress(OSError):

@@ -14,6 +14,7 @@ from pathlib import Path
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.directories import set_aside, write_atomically
 from trainer_hooks.events.log import EventLog, LogCorrupt, LogInUse, iter_events
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import directories, load_options
 from trainer_hooks.frameworks.checkpoints.damage import damage_of_checkpoint, damage_of_position
 from trainer_hooks.frameworks.checkpoints.destinations import check_destinations
@@ -32,8 +33,9 @@ from trainer_hooks.frameworks.checkpoints.refusals import (
 from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint, note_initial_weights, note_missing_log
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.same_model import check_model, describe_model
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart_state import RestartState, options_digest
-from trainer_hooks.frameworks.settings import Settings, option, output_option
+from trainer_hooks.frameworks.settings import Settings, output_option
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +71,7 @@ class Start:
     @property
     def first_rollout(self) -> int:
         """The rollout with which the launch begins."""
-        if (first := option(self.roles["actor"], "start_rollout_id")) is not None:
+        if (first := view(self.roles["actor"]).start_rollout_id) is not None:
             return int(first)
         last = self.rollout if self.resumes else loaded_rollout(self.roles["actor"])
         return 0 if last is None else last + 1
@@ -77,7 +79,7 @@ class Start:
     @property
     def is_finished(self) -> bool:
         """Whether the loaded checkpoint leaves none of the run's rollouts to train."""
-        return 0 < (option(self.roles["actor"], "num_rollout") or 0) <= self.first_rollout
+        return 0 < (view(self.roles["actor"]).num_rollout or 0) <= self.first_rollout
 
 
 def choose_start(args: Namespace, history: History) -> Start:
@@ -93,8 +95,8 @@ def choose_start(args: Namespace, history: History) -> Start:
     """
     roles = options_by_role(args)
     start = Start(roles) if history.first is None else _continue_log(args, history)
-    may_be_finished = start.is_finished or (start.first_rollout > 0 and option(args, "num_rollout") is None)
-    exports_at_once = may_be_finished and option(args, "num_trainer_cells") is not None
+    may_be_finished = start.is_finished or (start.first_rollout > 0 and view(args).num_rollout is None)
+    exports_at_once = may_be_finished and view(args).num_trainer_cells is not None
     check_destinations(roles, history, start.first_rollout - exports_at_once)
     _check_files(args, history, start, start.first_rollout - 1)
     check_model(start.roles, resumes=start.resumes)
@@ -107,10 +109,10 @@ def _check_files(args: Namespace, history: History, start: Start, last: int) -> 
     The launch does not fall back to an earlier checkpoint, because it would overwrite one whose copy may still arrive.
     """
     damaged: list[str] = []
-    for role in () if option(args, "debug_rollout_only") else start.roles.values():
+    for role in () if view(args).debug_rollout_only else start.roles.values():
         if (rollout := loaded_rollout(role)) is not None:
-            damaged += damage_of_checkpoint(role.load, rollout, with_optimizer=not option(role, "no_load_optim"))
-    if _reads_stock_position(args) and (directory := start.positions or option(args, "load")):
+            damaged += damage_of_checkpoint(role.load, rollout, with_optimizer=not view(role).no_load_optim)
+    if _reads_stock_position(args) and (directory := start.positions or view(args).load):
         damaged += damage_of_position(directory, last)
     if damaged:
         raise ConfigError([explain_damage(history, args, last, damaged)])
@@ -118,7 +120,7 @@ def _check_files(args: Namespace, history: History, start: Start, last: int) -> 
 
 def _reads_stock_position(args: Namespace) -> bool:
     """Return whether the run draws its prompts from one of the framework's own data sources."""
-    reads_prompts = option(args, "rollout_global_dataset") and not option(args, "load_debug_rollout_data")
+    reads_prompts = view(args).rollout_global_dataset and not view(args).load_debug_rollout_data
     return bool(reads_prompts) and has_stock_data_source(args)
 
 
@@ -155,10 +157,10 @@ def prepare_resume(args: Namespace, announce: Callable[[Start], object] = lambda
     settings.options_digest = options_digest()
     replace(RestartState.current(), driver=driver).make_current()
     roles = options_by_role(args)
-    saving_roles = [role_args for role_args in roles.values() if option(role_args, "save")]
-    settings.save_directories = tuple(os.path.abspath(role_args.save) for role_args in saving_roles)
+    saving_roles = [role_args for role_args in roles.values() if view(role_args).save]
+    settings.save_directories = tuple(os.path.abspath(view(role_args).save) for role_args in saving_roles)
     settings.model = describe_model(roles["actor"])
-    if any(option(role, "no_save_optim") and not option(role, "lora_rank") for role in saving_roles):
+    if any(view(role).no_save_optim and not view(role).lora_rank for role in saving_roles):
         logger.warning(
             "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
         )
@@ -176,7 +178,7 @@ def prepare_resume(args: Namespace, announce: Callable[[Start], object] = lambda
         if directories.tracked(directory) is None:  # The frameworks recognize a checkpoint directory by this file.
             directories.track(directory, max(history.saved(directory)))
     _use_selection(args, start.roles)
-    _announce(args, start.rollout, start.sources["actor"], option(start.roles["actor"], "save"))
+    _announce(args, start.rollout, start.sources["actor"], view(start.roles["actor"]).save)
     args.load = start.positions
     return True
 
@@ -194,7 +196,7 @@ def _read_history(args: Namespace, *, locks: bool = True) -> History:
             return History(log.recovered)
     except (LogInUse, LogCorrupt) as error:
         problem = f"{output_option(args)} cannot be resumed: {error}"
-        raise ConfigError([f"{problem}. {choices(args, option(args, 'save'))}"]) from None
+        raise ConfigError([f"{problem}. {choices(args, view(args).save)}"]) from None
 
 
 def _continue_log(args: Namespace, history: History) -> Start:
@@ -210,7 +212,7 @@ def _continue_log(args: Namespace, history: History) -> Start:
     if undone and not rolls_back:
         raise ConfigError([f"{prefix}. {explain_undone_rollback(args, *undone)}"])
     if not points or (history.unreachable_latest(args) and not rolls_back):
-        saves = [option(role_args, "save") for role_args in roles.values()]
+        saves = [view(role_args).save for role_args in roles.values()]
         if not (history.trained or any(map(history.has_saved_to, saves))):
             return Start(roles)
         if not history.is_unsaved(args):
@@ -224,11 +226,11 @@ def _continue_log(args: Namespace, history: History) -> Start:
     try:
         rollout = load_options.wanted_rollout(args, roles, history, points)
     except load_options.ConflictingOption as error:
-        remedy = remedy_for(history, args, option(args, "ckpt_step"))
+        remedy = remedy_for(history, args, view(args).ckpt_step)
         raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
     sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
     position_dir = _position_directory(args, roles, sources, history, rollout)
-    has_positions = option(args, "save") and _reads_stock_position(args)
+    has_positions = view(args).save and _reads_stock_position(args)
     file = position_file(position_dir or "", rollout)
     if has_positions and any(sources.values()) and not file.exists():
         problem = f"the dataset position {file} is missing, so the run would repeat its prompts from the first"
@@ -242,14 +244,14 @@ def _continue_log(args: Namespace, history: History) -> Start:
 
 def _choose_start_over(args: Namespace, roles: Mapping[str, Namespace], history: History) -> Start:
     """Let a run without a checkpoint begin anew, as a requeued job does without cells."""
-    saves = [option(role_args, "save") for role_args in roles.values()]
+    saves = [view(role_args).save for role_args in roles.values()]
     has_unpaired_checkpoint = any(map(holds_checkpoints, saves))
     for role_args in roles.values() if has_unpaired_checkpoint else ():
         is_in_place = history.saves_in_place(role_args) or any(
-            is_same_directory(role_args.load, path) for path in saves
+            is_same_directory(view(role_args).load, path) for path in saves
         )
         if is_in_place or history.saves_in_place(args):  # A role inherits how to load from the command line.
-            _select_initial_weights(role_args, None if is_in_place else role_args.load)
+            _select_initial_weights(role_args, None if is_in_place else view(role_args).load)
             role_args.start_rollout_id = 0
     return Start(roles, starts_over=True, keeps_log=has_unpaired_checkpoint)
 
@@ -268,8 +270,8 @@ def _start_over(args: Namespace, start: Start, history: History) -> None:
 def _use_selection(args: Namespace, roles: Mapping[str, Namespace]) -> None:
     """Make the framework load what the options in `roles` select."""
     _resumed.update({(Path(args.output_dir).resolve(), role): role_args for role, role_args in roles.items()})
-    if "critic" in roles and hasattr(args, "critic_load"):
-        args.critic_load = roles["critic"].load  # Miles' ranks read this instead of the role's --load.
+    if "critic" in roles:
+        adapter().set_critic_directories(args, roles["critic"].load, roles["critic"].save)
     load_own_checkpoint(args, "actor")
 
 
@@ -277,7 +279,9 @@ def _announce(args: Namespace, rollout: int, source: str | None, save: str | Non
     """Log where the run resumes. The actor's checkpoint is in `source`, and its next ones go to `save`."""
     has_moved = save and source and not is_same_directory(source, save)
     moved = f" Its next checkpoints go to the new --save {save}." if has_moved else ""
-    logger.warning("Resuming the run in %s after rollout %d, from %s.%s", args.output_dir, rollout, args.load, moved)
+    logger.warning(
+        "Resuming the run in %s after rollout %d, from %s.%s", args.output_dir, rollout, view(args).load, moved
+    )
 
 
 def _position_directory(
@@ -290,22 +294,22 @@ def _position_directory(
     Args:
         sources: The directory of each role's checkpoint of `rollout`, or None if the run has only begun with it.
     """
+    options = view(args)
     if not any(sources.values()):
-        return option(args, "load") or None
+        return options.load or None
     candidates = [history.position_directory(rollout), sources["actor"]]
     for name in ("load", "save"):  # The position may have been moved together with the checkpoints.
-        if any(is_same_directory(sources[role], option(role_args, name)) for role, role_args in roles.items()):
-            candidates.insert(0, option(args, name))
+        if any(is_same_directory(sources[role], view(role_args)[name]) for role, role_args in roles.items()):
+            candidates.insert(0, options[name])
     with_file = (path for path in candidates if path and position_file(path, rollout).exists())
-    return next(with_file, None) or next(filter(None, (*candidates, option(args, "load"))), None)
+    return next(with_file, None) or next(filter(None, (*candidates, options.load)), None)
 
 
 def _warn_if_unprotected(args: Namespace) -> None:
     """Warn if the failure of one GPU would lose all training."""
-    saves = option(args, "save") and (
-        option(args, "save_interval") or option(args, "recovery_save_interval") or option(args, "save_trigger_sentinel")
-    )
-    if option(args, "num_trainer_cells") == 1 and not saves:
+    options = view(args)
+    saves = options.save and (options.save_interval or options.recovery_save_interval or options.save_trigger_sentinel)
+    if options.num_trainer_cells == 1 and not saves:
         logger.warning(
             "This run has one trainer cell and saves no checkpoints, so the failure of any trainer GPU loses all its "
             "training. Add --save DIRECTORY and --save-interval N, or use two cells."
@@ -314,7 +318,7 @@ def _warn_if_unprotected(args: Namespace) -> None:
 
 def keep_wandb_run(args: Namespace, resumes: bool) -> None:
     """Make the framework's `wandb.init` continue the W&B run of the earlier drivers. A user's own run ID stays."""
-    if not option(args, "use_wandb") or option(args, "wandb_run_id") or "WANDB_RUN_ID" in os.environ:
+    if not view(args).use_wandb or view(args).wandb_run_id or "WANDB_RUN_ID" in os.environ:
         return
     path = Path(args.output_dir, "wandb_run_id")
     with contextlib.suppress(OSError):  # The framework then opens a new W&B run.
@@ -343,8 +347,9 @@ def _select_checkpoint(
         skipped: The --no-load-* options that apply.
     """
     in_place = history.saves_in_place(args)
+    options = view(args)
     if directory is None and in_place and rollout in history.started_from(args):
-        directory = args.load
+        directory = options.load
     if directory is not None:
         Settings(args).resumes_from = os.path.abspath(directory), rollout
         args.load = directory
@@ -352,23 +357,24 @@ def _select_checkpoint(
         args.start_rollout_id = None
         args.finetune = False
         Settings(args).resumes_run = True
-        args.no_load_optim = args.no_save_optim or "no_load_optim" in skipped
-        args.no_load_rng = args.no_save_rng or "no_load_rng" in skipped
+        args.no_load_optim = options.no_save_optim or "no_load_optim" in skipped
+        args.no_load_rng = options.no_save_rng or "no_load_rng" in skipped
         return
     if in_place:
         _select_initial_weights(args)
     if rollout not in history.started_from(args):  # Only the critic has trained so far.
         args.start_rollout_id = rollout + 1
-        if option(args, "finetune"):  # A --ckpt-step has selected the critic's checkpoint.
-            args.ckpt_step = option(args, "ref_ckpt_step")
+        if options.finetune:  # A --ckpt-step has selected the critic's checkpoint.
+            args.ckpt_step = options.ref_ckpt_step
 
 
 def _select_initial_weights(args: Namespace, load: str | None = None) -> None:
     """Make one role load only weights, from `load` or else as a launch does whose last --load has no checkpoint."""
-    initial = initial_load(args)
-    args.load = load or initial or args.ref_load or option(args, "hf_checkpoint")
-    if args.load != initial:  # Otherwise the script's --ckpt-step selects among the initial weights.
-        args.ckpt_step = args.ref_ckpt_step
+    initial = initial_load()
+    options = view(args)
+    args.load = load or initial or options.ref_load or options.hf_checkpoint
+    if options.load != initial:  # Otherwise the script's --ckpt-step selects among the initial weights.
+        args.ckpt_step = options.ref_ckpt_step
     args.finetune = True
     args.no_load_optim = True
     args.no_load_rng = True

@@ -26,7 +26,8 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout, resumed_rollout
 from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
-from trainer_hooks.frameworks.settings import Settings, option, roles_in
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings, roles_in
 
 logger = logging.getLogger(__name__)
 
@@ -76,19 +77,20 @@ class RoleSaver:
         self._lost: _Save | None = None
         self._last_rollout: int | None = None
         self._had_directory = False
-        if option(args, "save") and (option(args, "save_interval") or option(args, "recovery_save_interval")):
+        options = view(args)
+        if options.save and (options.save_interval or options.recovery_save_interval):
             with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
-                Path(args.save).mkdir(parents=True, exist_ok=True)
+                Path(options.save).mkdir(parents=True, exist_ok=True)
                 self._had_directory = True
-        if option(args, "save"):
+        if options.save:
             self._pruner.add_role(cells.role, args)
         settings = Settings(args)
         self._identity = settings.checkpoint_identity
         rollout = loaded_rollout(args)
-        loaded = None if rollout is None else identity_of(args.load, rollout)
-        directories = {"save": option(args, "save"), "positions": settings.position_directory}
+        loaded = None if rollout is None else identity_of(options.load, rollout)
+        directories = {"save": options.save, "positions": settings.position_directory}
         fields: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
-        if exports := option(args, "save_hf"):
+        if exports := options.save_hf:
             fields["exports"] = os.path.abspath(exports)
         if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
             fields["load_options"] = load_options
@@ -107,7 +109,7 @@ class RoleSaver:
 
     def return_to(self, rollout: int, history: History) -> None:
         """Point the tracker file of --save at the state that the run resumes from, once all roles have loaded `rollout`."""
-        directory = option(self._args, "save")
+        directory = view(self._args).save
         self._known |= history.drivers - {""}
         if (chosen := resumed_rollout(self._args, directory)) is not None:
             checkpoint_dirs.track(directory, chosen)
@@ -129,7 +131,7 @@ class RoleSaver:
                 it. If the script then saves the same rollout, it adopts the checkpoint. Check `recovery_save_problem` first.
             keep: Do not let the next checkpoint replace this recovery save, which makes up for a script checkpoint.
         """
-        directory, temporary = self._args.save, for_recovery and not keep
+        directory, temporary = view(self._args).save, for_recovery and not keep
         write = functools.partial(self._write, rollout_id, force_sync, for_recovery=for_recovery, keep=keep)
         if not directory or not (temporary or self._pruner.has_recovery_checkpoints()):
             return write(may_fail=False)
@@ -168,7 +170,7 @@ class RoleSaver:
     def _write(
         self, rollout_id: int, force_sync: bool, *, for_recovery: bool, keep: bool, may_fail: bool
     ) -> list[object]:
-        directory, role = self._args.save, self._cells.role
+        directory, role = view(self._args).save, self._cells.role
         if (role, rollout_id) in self._pruner.freed:
             self._last_rollout = None
         is_new = rollout_id != self._last_rollout
@@ -217,9 +219,9 @@ class RoleSaver:
                 self._lost = previous
         if report.error or self._record(save, report):
             return results
-        if option(self._args, "async_save") and not force_sync:
+        if view(self._args).async_save and not force_sync:
             self._pending = save
-        elif option(self._args, "ckpt_format") == "torch" and checkpoint_dirs.tracked(directory) == rollout_id:
+        elif view(self._args).ckpt_format == "torch" and checkpoint_dirs.tracked(directory) == rollout_id:
             self._note_complete(save)  # Only the tracker shows that a checkpoint of the legacy format is complete.
         return results
 
@@ -283,18 +285,18 @@ class RoleSaver:
     def _directories(self, rollout_id: int) -> list[str]:
         """Return the directories that grow during a save, including that of a pending save, which finishes first."""
         rollouts = {rollout_id} if self._pending is None else {rollout_id, self._pending.rollout_id}
-        directories = [str(checkpoint_dirs.path_of(self._args.save or "", rollout)) for rollout in rollouts]
-        if exported := option(self._args, "save_hf"):
+        directories = [str(checkpoint_dirs.path_of(view(self._args).save or "", rollout)) for rollout in rollouts]
+        if exported := view(self._args).save_hf:
             directories.append(exported.format(rollout_id=rollout_id))
         return directories
 
     def _sees_complete(self, rollout_id: int) -> bool:
-        checkpoint_dirs.refresh(self._args.save, rollout_id)
-        return checkpoint_dirs.is_complete(self._args.save, rollout_id)
+        checkpoint_dirs.refresh(view(self._args).save, rollout_id)
+        return checkpoint_dirs.is_complete(view(self._args).save, rollout_id)
 
     def _record(self, save: _Save, report: SaveReport) -> bool:
         """If the checkpoint is complete, log it, so that a restart knows that there is one. Return whether it is."""
-        directory = self._args.save
+        directory = view(self._args).save
         # The files show a checkpoint whose cell has died before it could report.
         if not directory or not (self._sees_complete(save.rollout_id) or save.rollout_id in report.complete):
             return False
@@ -316,10 +318,10 @@ class RoleSaver:
         role = self._cells.role
         self._latest = save.rollout_id
         write_s = 0.0
-        if option(self._args, "async_save"):
+        if view(self._args).async_save:
             write_s = time.monotonic() - save.began - save.stall_s
             # The driver notices the end of a write only before the next training. The storage's clock may be off.
-            if (written_at := checkpoint_dirs.written_at(self._args.save, save.rollout_id)) is not None:
+            if (written_at := checkpoint_dirs.written_at(view(self._args).save, save.rollout_id)) is not None:
                 write_s = min(write_s, max(0.0, written_at - save.returned_at))
         self._timer.note_save(role, save.stall_s, write_s)
         if self._prunes and self._cells.log.flush():  # A restart passes over a checkpoint that the log does not cover.
@@ -340,7 +342,7 @@ class RoleSaver:
         cause = f"{self._cells.role} cell {save.cell.index} left the run before it had finalized its asynchronous save"
         if failure:
             cause = f"the {self._cells.role}'s background write has failed ({failure})"
-            if frees_space and checkpoint_dirs.is_full(self._args.save):
+            if frees_space and checkpoint_dirs.is_full(view(self._args).save):
                 self._free_space(keep_usable=True)
         self._log_failure(save.rollout_id, cause)
 
@@ -351,9 +353,9 @@ class RoleSaver:
 
     def _await_directory(self) -> None:
         """Wait for storage that is unavailable. A complete checkpoint on it would otherwise be taken for a missing one."""
-        if self._had_directory and not Path(self._args.save).is_dir():
-            logger.warning("--save %s has disappeared. The save is repeated when it is back.", self._args.save)
-            wait_until(Path(self._args.save).is_dir, self._cells.timeouts.outage_s, 5.0)
+        if self._had_directory and not Path(view(self._args).save).is_dir():
+            logger.warning("--save %s has disappeared. The save is repeated when it is back.", view(self._args).save)
+            wait_until(Path(view(self._args).save).is_dir, self._cells.timeouts.outage_s, 5.0)
 
     def _await_log(self) -> None:
         log = self._cells.log

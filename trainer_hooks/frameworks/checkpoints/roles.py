@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 from argparse import Namespace
 
-from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import roles as role_names
 
 logger = logging.getLogger(__name__)
-
-
-def miles_critic_options(args: Namespace) -> Namespace:
-    """Return a copy of Miles' options in which --load and --save are the critic's."""
-    return Namespace(**vars(args) | {"load": args.critic_load, "save": args.critic_save})
 
 
 def options_by_role(args: Namespace) -> dict[str, Namespace]:
@@ -32,14 +26,7 @@ def options_by_role(args: Namespace) -> dict[str, Namespace]:
 
 
 def _given_options(args: Namespace) -> dict[str, Namespace]:
-    names = role_names(args)
-    if "critic" in names and hasattr(args, "critic_save"):
-        return {"actor": copy.copy(args), "critic": miles_critic_options(args)}
-    if not option(args, "megatron_config_path"):
-        return {role: copy.copy(args) for role in names}
-    from slime.utils.arguments import parse_megatron_role_args
-
-    return {role: parse_megatron_role_args(args, args.megatron_config_path, role=role) for role in names}
+    return {role: adapter().role_options(args, role) for role in role_names(args)}
 
 
 def critic_directory(directory: str) -> str:
@@ -53,7 +40,7 @@ def paired_checkpoints(actor: Namespace, critic: Namespace) -> str | None:
     A critic whose checkpoints are all later began with that checkpoint. So does one whose actor takes only its weights.
     """
     in_place, latest = is_same_directory(actor.load, actor.save), tracked(actor.load)
-    if latest is None or (option(actor, "finetune") and not in_place):
+    if latest is None or (view(actor).finetune and not in_place):
         return None
     directory = critic.save if in_place else critic_directory(actor.load)
     is_paired = tracked(directory) is not None and any(rollout <= latest for rollout in finish_times(directory))
@@ -68,13 +55,4 @@ def separate_critic(args: Namespace) -> None:
     for name in ("load", "save"):
         if (directory := getattr(critic, name)) != getattr(given, name):
             logger.warning("The critic's --%s is %s, so that each role keeps its own checkpoints.", name, directory)
-    if hasattr(args, "critic_save"):
-        args.critic_load, args.critic_save = critic.load, critic.save
-        return
-
-    @wrapper_of("slime.ray.placement_group", "allocate_train_group", params=("args", "role"))
-    def allocate_train_group(original: Original, args: Namespace, *more: object, **named: object) -> object:
-        """Keep the critic from saving over the actor's checkpoints."""
-        if named.get("role") == "critic":
-            args = Namespace(**vars(args) | {"load": critic.load, "save": critic.save})
-        return original(args, *more, **named)
+    adapter().set_critic_directories(args, critic.load, critic.save)

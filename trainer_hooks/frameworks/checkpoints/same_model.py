@@ -14,7 +14,8 @@ from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_s
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices, new_directories
 from trainer_hooks.frameworks.checkpoints.roles import paired_checkpoints
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings
 
 #: Megatron's options that decide what the weights compute.
 _MODEL_OPTIONS = """
@@ -30,12 +31,13 @@ _MODEL_OPTIONS = """
 
 def describe_model(args: Namespace) -> dict[str, Any]:
     """Return the settings of the actor's model that its checkpoints record: Megatron's options, and the config's."""
-    config = summarize_config(option(args, "hf_checkpoint"))
+    config = summarize_config(view(args).hf_checkpoint)
     return _model_options(args) | {f"config.json's {key}": value for key, value in config.items()}
 
 
 def _model_options(args: Namespace) -> dict[str, Any]:
-    values = {"--" + name.replace("_", "-"): option(args, name) for name in _MODEL_OPTIONS.split()}
+    options = view(args)  # These may be a checkpoint's, from another release of Megatron.
+    values = {"--" + name.replace("_", "-"): options[name] for name in _MODEL_OPTIONS.split() if name in options}
     return {flag: value for flag, value in values.items() if value is not None}
 
 
@@ -46,14 +48,16 @@ def check_model(roles: Mapping[str, Namespace], *, resumes: bool) -> None:
         roles: The options with which each role loads.
         resumes: Whether the launch continues an event log. Any other launch may change the model in a new --save.
     """
-    if option(roles["actor"], "num_rollout") == 0 or option(roles["actor"], "debug_rollout_only"):
+    if view(roles["actor"]).num_rollout == 0 or view(roles["actor"]).debug_rollout_only:
         return  # An evaluation may try other settings, because it trains nothing.
     model = describe_model(roles["actor"])
     for role, args in roles.items():
-        if (rollout := loaded_rollout(args)) is None or not (resumes or is_same_directory(args.load, args.save)):
+        if (rollout := loaded_rollout(args)) is None or not (
+            resumes or is_same_directory(view(args).load, view(args).save)
+        ):
             continue
-        if changes := changed_settings(_saved_model(role, args.load, rollout), model):
-            problem = f"{path_of(args.load, rollout)} was trained with {', '.join(changes)}"
+        if changes := changed_settings(_saved_model(role, view(args).load, rollout), model):
+            problem = f"{path_of(view(args).load, rollout)} was trained with {', '.join(changes)}"
             remedy = "To resume it, use its model and options. A run with other settings needs its own directories"
             raise ConfigError([f"{problem}. {remedy}. {choices(args, roles['actor'].load)}"])
     if "critic" in roles:
@@ -63,7 +67,7 @@ def check_model(roles: Mapping[str, Namespace], *, resumes: bool) -> None:
 def _saved_model(role: str, directory: str, rollout: int) -> Mapping[str, Any]:
     """Return what a checkpoint knows of the actor's model. One without a record still has the options of its role."""
     if holds_adapter(directory, rollout):
-        with contextlib.suppress(OSError, ValueError):  # `miles/lora_options.py` explains a damaged manifest.
+        with contextlib.suppress(OSError, ValueError):  # The adapter explains a damaged manifest.
             return adapters.read_manifest(path_of(directory, rollout)).get("model", {})
     if (options := saved_options(directory, rollout)) is None:
         return {}

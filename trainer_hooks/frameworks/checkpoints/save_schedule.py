@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings
 
 #: The --save-interval of a script that has none. The frameworks then save only after the last rollout, or each epoch.
 ONLY_AT_THE_END = 2**31 - 1
@@ -15,15 +16,16 @@ ONLY_AT_THE_END = 2**31 - 1
 
 def script_saves_after(args: Namespace, rollout: int) -> bool:
     """Return whether the framework's script is scheduled to save after a rollout. Miles can also save on request."""
-    if not (interval := option(args, "save_interval")):
+    options = view(args)
+    if not (interval := options.save_interval):
         return False
-    rollouts = option(args, "num_rollout")
-    epochs = None if Settings(args).ignores_epochs else option(args, "num_epoch")
+    rollouts = options.num_rollout
+    epochs = None if Settings(args).ignores_epochs else options.num_epoch
     per_epoch = rollouts and rollouts // (epochs or 1)
     return any(period and (rollout + 1) % period == 0 for period in (interval, rollouts, per_epoch))
 
 
 def is_recovery_due(args: Namespace, rollout: int) -> bool:
     """Return whether --recovery-save-interval asks for a checkpoint of this rollout."""
-    interval = option(args, "recovery_save_interval")
+    interval = view(args).recovery_save_interval
     return bool(interval) and (rollout + 1) % interval == 0

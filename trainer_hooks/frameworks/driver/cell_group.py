@@ -44,8 +44,9 @@ from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_cell
 from trainer_hooks.frameworks.loss_inputs import check_numbers
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import Settings, option, roles_in
+from trainer_hooks.frameworks.settings import Settings, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
@@ -62,7 +63,6 @@ class FrameworkCells:
     A subclass starts the actors and builds the micro-batches. The arguments are those of the framework's train group.
     """
 
-    servers_outlive_manager = False
     #: See `check_numbers`.
     zeroes_bad_advantages = False
     _slots: SlotTable | None = None
@@ -101,7 +101,7 @@ class FrameworkCells:
         load_own_checkpoint(args, self.role)  # A role may have its own --load and --save.
         self.run.may_start[self.role].set()
         replaceable = args.num_trainer_cells > 1 and args.max_cell_restarts > 0 and self._pg[0] is not None
-        self._spares = WarmSpares(enabled=replaceable and not option(args, "no_warm_spares"))
+        self._spares = WarmSpares(enabled=replaceable and not view(args).no_warm_spares)
         self.cells = TrainGroup(
             self.role,
             self._start,
@@ -127,13 +127,13 @@ class FrameworkCells:
         self._check_state()
         self._give_gpus_back()
         starts = [start for _, of_cell in sorted(self._first_rollouts.items()) for start in of_cell]
-        self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
-        if self.role == "actor" and option(args, "save_hf") and 0 < args.num_rollout <= self.next_rollout:
+        self.next_rollout = starts[0] if view(args).start_rollout_id is None else view(args).start_rollout_id
+        if self.role == "actor" and view(args).save_hf and 0 < view(args).num_rollout <= self.next_rollout:
             self.saver.export(self.next_rollout - 1)  # The script trains nothing, and so would export nothing.
-        if self.role == "critic" or not option(args, "use_critic"):  # The last role decides where to start.
+        if self.role == "critic" or not view(args).use_critic:  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(args)
-            self.run.has_begun = bool(option(args, "debug_train_only"))  # No weight update ends that run's start.
+            self.run.has_begun = bool(view(args).debug_train_only)  # No weight update ends that run's start.
         live_groups[self.role] = self
         return starts
 
@@ -169,11 +169,11 @@ class FrameworkCells:
 
     def _block_size(self) -> int:
         """Return how many consecutive ranks must be in one placement group. A colocated server can use only one."""
-        if not option(self.args, "colocate"):
+        if not view(self.args).colocate:
             return 1
-        if option(self.args, "sglang_config"):  # Its servers differ in size.
+        if view(self.args).sglang_config:  # Its servers differ in size.
             return self.size
-        return int(self.args.rollout_num_gpus_per_engine)
+        return int(view(self.args).rollout_num_gpus_per_engine)
 
     def _lost_place(self, index: int) -> bool:
         """Return whether the GPUs on which a cell was started have since been lost or excluded."""
@@ -214,14 +214,16 @@ class FrameworkCells:
     def _options_of_cell(self, index: int, is_replacement: bool) -> Namespace:
         """Return a copy of the options in which the framework sees this cell as the whole trainer."""
         args = copy.deepcopy(self.args)
-        args.trainer_cell = CellPlace(index, self.timeouts, args.distributed_backend == "nccl", is_replacement)
-        if self.size % args.actor_num_gpus_per_node:
+        args.trainer_cell = CellPlace(index, self.timeouts, view(args).distributed_backend == "nccl", is_replacement)
+        if self.size % view(args).actor_num_gpus_per_node:
             args.actor_num_gpus_per_node = self.size
-        args.actor_num_nodes = self.size // args.actor_num_gpus_per_node  # slime exports through one rank per node.
+        args.actor_num_nodes = (
+            self.size // view(args).actor_num_gpus_per_node
+        )  # slime exports through one rank per node.
         args.world_size = self.size
-        args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
+        args.data_parallel_size = view(self.args).data_parallel_size // self.args.num_trainer_cells
         args.save_retain_interval = None  # The driver prunes, because only it knows what the other role has saved.
-        if option(args, "save_debug_train_data"):  # Each cell saves the data that it trained on.
+        if view(args).save_debug_train_data:  # Each cell saves the data that it trained on.
             args.save_debug_train_data = dump_of_cell(args, index)
         return args
 
@@ -267,9 +269,9 @@ class FrameworkCells:
             self._accept(rollout_id, rows, batch)
             check_numbers(self.args, rollout_id, batch, set(rows), zeroes_bad=self.zeroes_bad_advantages)
         batch = self._omissions.mark(rollout_id, batch, steps, self.timeouts.progress_s)
-        if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
+        if view(self.args).offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()
-        if self.role == "actor" and option(self.args, "save_debug_train_data"):
+        if self.role == "actor" and view(self.args).save_debug_train_data:
             delete_dumps(self.args, rollout_id, self.size)
         self.cells.pace.begin_batch(longest_trained(batch))
         self.cells.train(
@@ -288,7 +290,9 @@ class FrameworkCells:
             self._check_state()
         self._give_gpus_back()
         if self.role == "actor":
-            self._feedback.comment(batch, tracker.step_times(), is_last=self.next_rollout == self.args.num_rollout)
+            self._feedback.comment(
+                batch, tracker.step_times(), is_last=self.next_rollout == view(self.args).num_rollout
+            )
         return publish_values(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> Batch:
@@ -303,7 +307,7 @@ class FrameworkCells:
     def _give_gpus_back(self) -> None:
         """Wait for replacement cells to finish starting, before colocated servers or the other role take the GPU memory."""
         args = self.args
-        shared = option(args, "colocate") or (option(args, "use_critic") and args.offload_train)
+        shared = view(args).colocate or (view(args).use_critic and view(args).offload_train)
         while shared and self.run.may_start[self.role].is_set():
             self.cells.gather(wait=True, soon=True)
             with self.cells.changed:
@@ -364,7 +368,7 @@ class FrameworkCells:
 
     def _finalize_save(self, rollout_id: int) -> None:
         if self.saver.finalize():  # A critic has already passed its turn to save this rollout.
-            rollout = rollout_id + (self.role == "actor" and bool(option(self.args, "use_critic")))
+            rollout = rollout_id + (self.role == "actor" and bool(view(self.args).use_critic))
             self.run.makes_up_after[rollout] = self.run.makes_up_after.get(rollout) or self.saver.has_lost_script_save
 
     def _save_for_recovery(self, rollout_id: int) -> None:
@@ -376,7 +380,7 @@ class FrameworkCells:
         if is_due and self.run.allows_recovery_save(self.args, rollout_id):
             if is_timely and not self.has_finite_weights():  # The checkpoint might replace the run's only sound one.
                 return self.run.skip_recovery_save(rollout_id)
-            force_sync = makes_up or rollout_id + 1 == self.args.num_rollout
+            force_sync = makes_up or rollout_id + 1 == view(self.args).num_rollout
             self._save(rollout_id, force_sync, for_recovery=True, keep=self.run.makes_up_after.get(rollout_id, False))
             if self.saver.latest != rollout_id and not self.saver.is_writing:
                 self.run.skip_recovery_save(rollout_id)
@@ -392,12 +396,10 @@ class FrameworkCells:
 
     def take_gpus_from_servers(self) -> bool:
         """Kill colocated servers and their rollout manager to free the trainer's GPU memory. Return whether it is free."""
-        if self._manager is None or not option(self.args, "colocate") or option(self.args, "debug_train_only"):
+        if self._manager is None or not view(self.args).colocate or view(self.args).debug_train_only:
             return True
         if self.run.stopped_after in ("train", "save"):  # The script has not woken the servers yet.
             return True
-        if self.servers_outlive_manager:
-            return False
         if self.run.pool is not None:
             self.run.pool.close()
         ray.kill(self._manager, no_restart=True)
@@ -453,13 +455,13 @@ class FrameworkCells:
         self._ending = True
         self.run.may_start[self.role].set()  # A start that waits for the GPUs gives up.
         if self.role == "actor":  # The actor's group ends the run.
-            if self.next_rollout >= self.args.num_rollout and self.cells.live and not self.run.has_ended:
-                self.run.log.append("run_finished", rollouts=self.args.num_rollout)
+            if self.next_rollout >= view(self.args).num_rollout and self.cells.live and not self.run.has_ended:
+                self.run.log.append("run_finished", rollouts=view(self.args).num_rollout)
             self.run.pruner.finish()
             self.run.close()
             self.run.tracker.report_exclusions()
         if ray.is_initialized():  # Otherwise the cells ended with Ray.
-            if option(self.args, "use_wandb"):
+            if view(self.args).use_wandb:
                 finish_wandb_on_ranks(self.cells)
             self.cells.shutdown()
 

@@ -12,7 +12,8 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.settings import option, roles_in
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import roles_in
 
 
 class SavingCells(Protocol):
@@ -54,7 +55,7 @@ def can_restart() -> bool:
         check_savable(groups_in(rollout), rollout)
     except CannotSave:
         return False
-    return bool(option(actor.args, "save"))
+    return bool(view(actor.args).save)
 
 
 def last_trained() -> int:

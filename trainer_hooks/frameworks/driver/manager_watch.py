@@ -18,7 +18,7 @@ from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks import timeouts
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class ManagerWatch:
     """
 
     def __init__(self, args: Namespace, manager: ActorHandle, log: EventLog) -> None:
-        self._limit_s = option(args, "rollout_manager_timeout") or timeouts.MANAGER_S
+        self._limit_s = view(args).rollout_manager_timeout or timeouts.MANAGER_S
         self._manager = manager
         self._log = log
         self._question: object = None

@@ -23,6 +23,7 @@ from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
@@ -65,7 +66,8 @@ class ServerPool:
         self._slots = slots
         self._relocation = relocation or Relocation(log)
         self._log = log
-        self._first_slot = 0 if args.colocate else args.actor_num_nodes * args.actor_num_gpus_per_node
+        options = view(args)
+        self._first_slot = 0 if options.colocate else options.actor_num_nodes * options.actor_num_gpus_per_node
         self._logging = threading.Lock()
         self._fetching = threading.Lock()
         self._placing = threading.Lock()
@@ -193,7 +195,9 @@ class ServerPool:
         """
         args = self._args
         first, count = self._gpu_spans[number]
-        if args.colocate and first < (trainers := args.actor_num_nodes * args.actor_num_gpus_per_node):
+        if view(args).colocate and first < (
+            trainers := view(args).actor_num_nodes * view(args).actor_num_gpus_per_node
+        ):
             count = trainers // args.num_trainer_cells
             first -= first % count
         return range(first, first + count)
@@ -208,7 +212,7 @@ class ServerPool:
                 self._relocation.note_useful_work(named, still_wants_spare=wants_spare)
 
     def _follow_hardware(self, force: bool) -> None:
-        if (table := self._slots) is None or self._args.rollout_external:
+        if (table := self._slots) is None or view(self._args).rollout_external:
             return
         with self._placing:
             if not self._places:
@@ -232,7 +236,7 @@ class ServerPool:
             self._places = places
 
     def _should_move(self, number: int, table: SlotTable) -> bool:
-        if self._args.colocate:  # Unless another server works, an outage would move every trainer cell.
+        if view(self._args).colocate:  # Unless another server works, an outage would move every trainer cell.
             return number in self.given_up and len(self.given_up) < len(self._gpu_spans)
         first, count = self._gpu_spans[number]
         if number in self.given_up or table.get(first, count) is None:
@@ -297,6 +301,6 @@ class ServerPool:
 
     def drop(self, number: int, error: Exception) -> None:
         """Stop a server, so that it is restarted. Raises RuntimeError for an external one."""
-        if self._args.rollout_external:
+        if view(self._args).rollout_external:
             raise RuntimeError(f"external engine {number} failed; restart it: {first_line(error)}") from error
         self.control.drop(number, first_line(error))

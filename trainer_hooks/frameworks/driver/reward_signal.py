@@ -6,8 +6,8 @@ from argparse import Namespace
 from numbers import Real
 
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import Batch
 from trainer_hooks.samples.zero_advantages import SignalStreak, cause_of_equal_rewards
 
@@ -29,21 +29,23 @@ class RewardSignal(SignalStreak):
 
 
 def _learns_from_rewards(args: Namespace) -> bool:
-    distills = option(args, "use_opd") or option(args, "advantage_estimator") == "on_policy_distillation"
-    has_own_advantages = option(args, "custom_advantage_function_path") or option(args, "rollout_data_postprocess_path")
-    return option(args, "loss_type") == "policy_loss" and not (distills or has_own_advantages)
+    options = view(args)
+    distills = options.use_opd or options.advantage_estimator == "on_policy_distillation"
+    has_own_advantages = options.custom_advantage_function_path or options.rollout_data_postprocess_path
+    return options.loss_type == "policy_loss" and not (distills or has_own_advantages)
 
 
 def _cause(args: Namespace, batch: Batch) -> str:
-    if args.n_samples_per_prompt == 1 and args.advantage_estimator in GROUP_ESTIMATORS:
+    options = view(args)
+    if options.n_samples_per_prompt == 1 and options.advantage_estimator in GROUP_ESTIMATORS:
         return "With --n-samples-per-prompt 1, the baseline cancels every reward. Give 2 or more."
-    if option(args, "rollout_temperature") == 0 or option(args, "rollout_top_k") == 1:
+    if options.rollout_temperature == 0 or options.rollout_top_k == 1:
         return "Greedy rollouts give every prompt one response. Raise --rollout-temperature and --rollout-top-k."
     highest = max((float(reward) for reward in batch.get("raw_reward", ()) if isinstance(reward, Real)), default=0.0)
     cause = cause_of_equal_rewards(highest, all(batch.get("truncated", [False])))
-    if highest > 0 or option(args, "custom_rm_path"):
+    if highest > 0 or options.custom_rm_path:
         return cause
     remedy = "Check --rm-type and --label-key."
-    if option(args, "rm_type") == "deepscaler":
+    if options.rm_type == "deepscaler":
         remedy = "--rm-type deepscaler gives 0 to a response without </think>. Also check --label-key."
     return f"{cause} {remedy}"

@@ -28,6 +28,7 @@ from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.run_base import RunBase
@@ -124,10 +125,10 @@ class Run(RunBase[TrainGroup]):
         """
         order = ["actor"]
         if "critic" in self.groups:
-            order = ["critic"] if rollout_id < args.num_critic_only_steps else ["actor", "critic"]
+            order = ["critic"] if rollout_id < view(args).num_critic_only_steps else ["actor", "critic"]
         if for_recovery:
             order.reverse()
-        if role == order[0] and rollout_id + 1 < args.num_rollout:
+        if role == order[0] and rollout_id + 1 < view(args).num_rollout:
             granted = self._growth is not None and self._growth.granted()
             if granted or any(group.exclude_unreachable() for group in self.groups.values()):
                 self._grows_after = rollout_id
@@ -191,7 +192,7 @@ class Run(RunBase[TrainGroup]):
 
     def _owner(self, side: str) -> Fleet:
         if side == "rollout":
-            raise ValueError("the servers of slime and Miles cannot be suspended or resumed; only trainer cells can")
+            raise ValueError("the framework's servers cannot be suspended or resumed; only trainer cells can")
         return super()._owner(side)
 
     def _rollout_status(self) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 from numbers import Real
 
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.stored_batch import MASK_SUMS
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -21,7 +21,7 @@ _MULTI_TURN = {
 def statistics_of(args: Namespace, batch: Batch, rows: Sequence[int]) -> dict[str, float]:
     """Return the statistics of the stored batch's `rows`, under the metric names that the frameworks' trainers use."""
     names = ["truncated", "response_lengths", "round_number"]
-    if not option(args, "rollout_data_postprocess_path"):  # That function may change them in the trainer.
+    if not view(args).rollout_data_postprocess_path:  # That function may change them in the trainer.
         names += ["rewards", MASK_SUMS]
     columns = {"partition": rows, "total_lengths": [len(batch["tokens"][row]) for row in rows]}
     for name in names:
@@ -32,7 +32,7 @@ def statistics_of(args: Namespace, batch: Batch, rows: Sequence[int]) -> dict[st
     for name, prefix in _MULTI_TURN.items():
         if column := columns.get(name):
             metrics |= {f"{prefix}_mean": metrics[name], f"{prefix}_max": max(column), f"{prefix}_min": min(column)}
-    if "response_lengths" in columns and (limit := option(args, "rollout_max_response_len")):
+    if "response_lengths" in columns and (limit := view(args).rollout_max_response_len):
         clipped = [length >= limit for length in columns["response_lengths"]]
         metrics[f"{_MULTI_TURN['response_lengths']}_clip_ratio"] = _mean(clipped)
     return metrics

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from megatron_rollout.sharding.packing import pad_length
 from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.stored_batch import StoredSamples
 from trainer_hooks.frameworks.trainer_protocols import BuildDpSchedule, DpSchedule
 
@@ -108,11 +109,11 @@ def _packing(args: Namespace, config: Mapping[str, int], samples: int) -> Namesp
     These are `args`, unless a fixed --micro-batch-size does not divide the samples evenly. Dynamic batching then
     emulates that size.
     """
-    if args.use_dynamic_batch_size or samples % (args.micro_batch_size * _alignment(config)) == 0:
+    if view(args).use_dynamic_batch_size or samples % (view(args).micro_batch_size * _alignment(config)) == 0:
         return args
     options = copy.copy(args)
     options.use_dynamic_batch_size = True
-    options.max_tokens_per_gpu = args.micro_batch_size
+    options.max_tokens_per_gpu = view(args).micro_batch_size
     options.balance_by_flops = False
     options.balance_data = False
     return options

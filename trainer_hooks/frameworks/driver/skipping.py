@@ -14,11 +14,12 @@ import ray
 import torch
 
 from trainer_hooks.frameworks.cell_data import Skipped
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if
 from trainer_hooks.frameworks.options.lean_steps import Work, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.stored_batch import MASK_SUMS, STORED
 from trainer_hooks.frameworks.trainer_protocols import Batch
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
@@ -41,8 +42,8 @@ class Omissions:
     def __init__(self, args: Namespace, role: str, model_obstacles: Callable[[], list[Obstacle]]) -> None:
         self._args = args
         self._model_obstacles = functools.cache(model_obstacles)
-        self._always_skips = bool(option(args, "skip_zero_advantages"))
-        self.has_lean_rollouts = bool(option(args, "lean_steps")) and role == "actor"
+        self._always_skips = bool(view(args).skip_zero_advantages)
+        self.has_lean_rollouts = bool(view(args).lean_steps) and role == "actor"
         self._skips_if_lean = False
         self._first_rollout_id: int | None = None
 
@@ -64,7 +65,7 @@ class Omissions:
 
     def _omittable_by_options(self) -> list[Work]:
         settings = Settings(self._args)
-        return omitted(needs_of(settings.framework, self._args)) if settings.supports_lean_steps else []
+        return omitted(needs_of(self._args)) if settings.supports_lean_steps else []
 
     def mark(self, rollout_id: int, batch: Batch, steps: Sequence[Sequence[int]], timeout_s: float) -> Batch:
         """Return the stored `batch` with its entries `IS_LEAN` and `SKIPPED`. `steps` holds the rows of each step."""
@@ -104,13 +105,14 @@ def zero_advantage_rows(args: Namespace, batch: Batch, *, exactly: bool = False)
     Unless `exactly` is set, the rounding errors in a group with equal rewards count as zero.
     """
     advantages, episodes = batch.get("rewards", ()), batch["rollout_ids"]
-    has_advantages = option(args, "loss_type") == "policy_loss" and len(advantages) == len(episodes)
-    if not has_advantages or option(args, "advantage_estimator") not in GROUP_ESTIMATORS:
+    options = view(args)
+    has_advantages = options.loss_type == "policy_loss" and len(advantages) == len(episodes)
+    if not has_advantages or options.advantage_estimator not in GROUP_ESTIMATORS:
         return frozenset()
     # A custom reward need not be a number, and a custom conversion need not keep it.
     raw_rewards = () if exactly else batch.get("raw_reward", ())
     rewards = {row: float(reward) for row, reward in enumerate(raw_rewards) if isinstance(reward, Real)}
-    size = args.n_samples_per_prompt
+    size = options.n_samples_per_prompt
     zeros = {
         reward: _rounded_zeros(reward, size) for reward, count in Counter(rewards.values()).items() if count >= size > 1
     }
@@ -141,7 +143,7 @@ def zero_share(args: Namespace, batch: Batch) -> float:
 
     Prompt tokens count, as the trainer computes them too.
     """
-    rows = zero_advantage_rows(args, batch, exactly=not option(args, "skip_zero_advantages"))
+    rows = zero_advantage_rows(args, batch, exactly=not view(args).skip_zero_advantages)
     return sum(len(batch["tokens"][row]) for row in rows) / max(1, sum(map(len, batch["tokens"])))
 
 
@@ -156,7 +158,7 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
         return len({batch["rollout_ids"][row] for row in some})
 
     def weight(some: Sequence[int]) -> int:
-        return sum(tokens[row] for row in some) if args.calculate_per_token_loss else episodes(some)
+        return sum(tokens[row] for row in some) if view(args).calculate_per_token_loss else episodes(some)
 
     skipped = [[row for row in step if row in rows] for step in steps]
     summary = Skipped(

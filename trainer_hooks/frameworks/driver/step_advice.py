@@ -8,10 +8,10 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
 
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work
 from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.samples.zero_advantages import LEAN, Saving, StepTimes
 
 KEEP_ACTIVATIONS = "--recompute-method block --recompute-num-layers 0"
@@ -42,7 +42,7 @@ class StepSavings:
     def __call__(self, times: StepTimes, zero_share: float) -> Iterator[Saving]:
         ranks: Sequence[GpuMemory] = ()
         if self._omittable is None:
-            self._omittable = () if option(self._args, "lean_steps") else self._find_omittable()
+            self._omittable = () if view(self._args).lean_steps else self._find_omittable()
             ranks = [rank for rank in self._measure() if isinstance(rank, GpuMemory)]
         lean_share = 1 - 1 / COMPLETE_EVERY
         skipped_share = zero_share * (Work.ZEROS in self._omittable)
@@ -61,7 +61,9 @@ class StepSavings:
     def _keep_activations(self, ranks: Sequence[GpuMemory], training_s: float) -> Iterator[Saving]:
         args = self._args
         # A pipeline stage holds the activations of several micro-batches, and an interleaved one of more.
-        in_flight = args.pipeline_model_parallel_size * (2 if args.virtual_pipeline_model_parallel_size else 1)
+        in_flight = view(args).pipeline_model_parallel_size * (
+            2 if view(args).virtual_pipeline_model_parallel_size else 1
+        )
         if can_keep_activations(args) and all(rank.activations for rank in ranks):
             needed, capacity = _fullest([(rank.peak + in_flight * rank.activations, rank.capacity) for rank in ranks])
             if needed <= _USABLE * capacity:
@@ -70,10 +72,10 @@ class StepSavings:
 
     def _stay_on_gpu(self, ranks: Sequence[GpuMemory], offload_s: float) -> Iterator[Saving]:
         args = self._args
-        fraction = option(args, "sglang_mem_fraction_static")
-        has_known_servers = fraction and not (option(args, "sglang_config") or option(args, "rollout_kv_cache_gb"))
-        must_offload = option(args, "use_critic") or option(args, "offload_train_target") == "disk"
-        if args.offload_train and option(args, "colocate") and has_known_servers and not must_offload:
+        fraction = view(args).sglang_mem_fraction_static
+        has_known_servers = fraction and not (view(args).sglang_config or view(args).rollout_kv_cache_gb)
+        must_offload = view(args).use_critic or view(args).offload_train_target == "disk"
+        if view(args).offload_train and view(args).colocate and has_known_servers and not must_offload:
             needed, capacity = _fullest([(rank.resident + fraction * rank.capacity, rank.capacity) for rank in ranks])
             if needed <= _USABLE * capacity:
                 reason = f"the idle trainer and the servers would together need about {_amount(needed, capacity)}"

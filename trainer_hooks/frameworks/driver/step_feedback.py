@@ -10,8 +10,8 @@ from trainer_hooks.frameworks.driver.lean_gain import LeanGain
 from trainer_hooks.frameworks.driver.reward_signal import RewardSignal
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions, zero_share
 from trainer_hooks.frameworks.driver.step_advice import StepSavings
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import script_is_asynchronous
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import Batch
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, SavingAdvice, StepTimes
 
@@ -31,7 +31,7 @@ class StepFeedback:
         self._signal = RewardSignal(args)
         self._has_told_gain = False
         self._advice = SavingAdvice(StepSavings(args, omissions.omittable, measure))
-        self.gain = LeanGain(overlaps=script_is_asynchronous() or bool(option(args, "max_rollouts_ahead")))
+        self.gain = LeanGain(overlaps=script_is_asynchronous() or bool(view(args).max_rollouts_ahead))
 
     def lean_metrics(self, batch: Batch, steps: Sequence[Sequence[int]], times: StepTimes) -> dict[str, float]:
         """Record the times of a marked batch, and return what `metrics.jsonl` says about --lean-steps."""

@@ -8,13 +8,13 @@ from argparse import Namespace
 from pathlib import Path
 
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 
 def dump_of_cell(args: Namespace, index: int) -> str:
     """Return a cell's own template for --save-debug-train-data."""
-    path = Path(args.save_debug_train_data)
-    if _is_for_miles_dashboard(args):
+    path = Path(view(args).save_debug_train_data)
+    if _has_dashboard_layout(args):
         # Miles' dashboard reads a number there, and waits for the file of rank 0. Rank 3 of cell 1 is 100003.
         return str(path.with_stem(path.stem.replace("{rank}", f"{index}{{rank:05d}}")) if index else path)
     return str(path.with_stem(f"{path.stem}-cell{index}"))
@@ -22,8 +22,8 @@ def dump_of_cell(args: Namespace, index: int) -> str:
 
 def delete_dumps(args: Namespace, rollout_id: int, cell_size: int) -> None:
     """Delete what any cell has dumped for a rollout. Fewer cells would overwrite only some of those files."""
-    template = args.save_debug_train_data
-    if _is_for_miles_dashboard(args):
+    template = view(args).save_debug_train_data
+    if _has_dashboard_layout(args):
         starts = {(Path(template.format(rollout_id=rollout_id, rank="")), "")}
     else:
         starts = {(Path(template.format(rollout_id=rollout_id, rank=rank)), "-cell") for rank in range(cell_size)}
@@ -35,5 +35,5 @@ def delete_dumps(args: Namespace, rollout_id: int, cell_size: int) -> None:
                     dump.unlink()
 
 
-def _is_for_miles_dashboard(args: Namespace) -> bool:
-    return bool(option(args, "dump_details")) and Path(args.save_debug_train_data).stem.endswith("_{rank}")
+def _has_dashboard_layout(args: Namespace) -> bool:
+    return bool(view(args).dump_details) and Path(view(args).save_debug_train_data).stem.endswith("_{rank}")

@@ -12,6 +12,7 @@ from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 
 logger = logging.getLogger(__name__)
@@ -33,12 +34,12 @@ class UpdatingCells(FrameworkCells):
 
     @functools.cached_property
     def _update(self) -> WeightUpdate:
-        pairing = Pairing(self.size, self.args.colocate)
+        pairing = Pairing(self.size, view(self.args).colocate)
         return self._update_class(self.args, self.run, self.cells, self._pool, pairing, self._sender())
 
     def update_weights(self) -> None:
         """Send the weights to all live servers. See `WeightUpdate.send` for the errors."""
-        if self.args.debug_train_only:
+        if view(self.args).debug_train_only:
             return
         with self.run.trainers, self.run.timed("update"):
             if self.run.pool is None:

@@ -27,11 +27,11 @@ from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.driver.update_probes import find_misfits, try_alone
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
 from trainer_hooks.frameworks.servers.control import RolloutServer
-from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
@@ -120,7 +120,7 @@ class WeightUpdate:
     def __init__(
         self, args: Namespace, run: Run, cells: TrainGroup, pool: ServerPool, pairing: Pairing, sender: Sender
     ) -> None:
-        self.version = max(option(args, "update_weight_start_version") or 0, run.history.version)
+        self.version = max(view(args).update_weight_start_version or 0, run.history.version)
         self._args = args
         self._run = run
         self._cells = cells
@@ -148,7 +148,7 @@ class WeightUpdate:
         self._has_lost_a_sender = False
         self._interrupted: set[Cell] = set()
         pool.on_outage = self._release_senders
-        if sender.can_retry and not args.rollout_external:
+        if sender.can_retry and not view(args).rollout_external:
             cells.pace.interrupt_update = self._interrupt
 
     def _release_senders(self) -> None:
@@ -204,7 +204,7 @@ class WeightUpdate:
         self._pool.end_update(self.version)
 
     def _try(self, rollout_id: int, paused: bool) -> Exception | None:
-        needs_all = self._args.colocate and not self._sender.is_independent
+        needs_all = view(self._args).colocate and not self._sender.is_independent
         with self._recovery.paused():
             self._pool.repair(rollout_id, paused, wait_for_all=needs_all)
         if needs_all and self._pool.given_up:
@@ -225,7 +225,7 @@ class WeightUpdate:
 
     def _send_to(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
         """Make one attempt, and return its first error. A retry involves only cells that failed or whose servers changed."""
-        all_send = self._sender.is_independent or self._args.colocate
+        all_send = self._sender.is_independent or view(self._args).colocate
         assigned = self._assign(cells if all_send else self._trusted(cells)[:1], servers)
         changed = self._note_connections({cell: assigned.get(cell, ()) for cell in cells})
         if changed and (error := self._disconnect(changed, [s for cell in changed for s in assigned.get(cell, ())])):
@@ -299,12 +299,12 @@ class WeightUpdate:
         limit_s = self._args.cross_cell_timeout
         if not self._interrupted:  # Otherwise the servers have already waited that long.
             limit_s += LEAVE_BROADCAST_S
-        if self._has_lost_a_sender and not (wants_megatron(self._args) or self._args.rollout_external):
+        if self._has_lost_a_sender and not (wants_megatron(self._args) or view(self._args).rollout_external):
             limit_s = probe_limit_s(self._args.cross_cell_timeout)  # SGLang never abandons a broadcast.
         ranks = [actor.leave_engines.remote() for cell in cells for actor in cell.actors]
         name = self._sender.group_name
-        stages = range(self._args.pipeline_model_parallel_size)
-        names = [name] if self._args.colocate else [f"{name}-pp_{stage}" for stage in stages]
+        stages = range(view(self._args).pipeline_model_parallel_size)
+        names = [name] if view(self._args).colocate else [f"{name}-pp_{stage}" for stage in stages]
         error = self._pool.call(servers, lambda one: list(map(one.destroy_weights_update_group.remote, names)), limit_s)
         ray.wait(ranks, num_returns=len(ranks), timeout=limit_s)
         return error

@@ -7,10 +7,11 @@ from argparse import Namespace
 from collections.abc import Iterator
 
 from trainer_hooks.arguments import ahead_problems
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if, script_is_asynchronous
 from trainer_hooks.frameworks.options.rules import AHEAD, rule_problems
 from trainer_hooks.frameworks.rollouts import ahead
-from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings
 
 
@@ -19,26 +20,27 @@ def _problems(args: Namespace) -> Iterator[str]:
     yield from rule_problems(args, AHEAD)
     if args.max_rollouts_ahead < 0:
         yield "it must be 0 or more"
-    if args.update_weights_interval < 1:
+    options = view(args)
+    if options.update_weights_interval < 1:
         yield "it needs --update-weights-interval 1"
-    if args.rollout_function_path not in OWN_ROLLOUTS:
-        yield f"it replaces {args.rollout_function_path}; choose one"
+    if options.rollout_function_path not in adapter().rollout_functions:
+        yield f"it replaces {options.rollout_function_path}; choose one"
     if script_is_asynchronous():
         yield "it needs a weight update after each rollout; use train.py"
 
 
-def use_rollouts_ahead(framework: str, args: Namespace) -> None:
+def use_rollouts_ahead(args: Namespace) -> None:
     """Make the framework use the rollout function of `--max-rollouts-ahead`. Raise ConfigError for unsupported options."""
     raise_if(list(_problems(args)), f"--max-rollouts-ahead {args.max_rollouts_ahead}")
-    if args.custom_generate_function_path or args.multimodal_keys:
+    options = view(args)
+    if options.custom_generate_function_path or options.multimodal_keys:
         warnings.warn(ahead.CANNOT_CONTINUE, stacklevel=1)
         args.max_rollouts_ahead = 0
         return
     settings = Settings(args)
-    settings.framework = framework
     args.rollout_function_path = f"{ahead.__name__}.generate_rollout"
-    if args.use_tis:
-        of_miles = "miles.backends.training_utils.loss_hub.corrections"
-        losses = of_miles if framework == "miles" else "slime.backends.megatron_utils.loss"
-        settings.given_tis_function_path = args.custom_tis_function_path or f"{losses}.vanilla_tis_function"
+    if options.use_tis:
+        settings.given_tis_function_path = (
+            options.custom_tis_function_path or f"{adapter().tis_module}.vanilla_tis_function"
+        )
         args.custom_tis_function_path = f"{ahead.__name__}.tis_with_sample_size"

@@ -11,14 +11,14 @@ from argparse import Namespace
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.step_gate import unread_code
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.lean_steps import Work, describe_kept, needs_of, omitted
-from trainer_hooks.frameworks.options.rules import LOW_MEMORY
-from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.options.zero_advantages import trainer_functions
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.releases.needs import Feature
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.targets import Feature
 from trainer_hooks.samples.zero_advantages import LEAN
 
 _UNREAD = "the trainer runs code that the plugin has not read: {}"
@@ -30,17 +30,18 @@ def choose_recovery_saves(args: Namespace) -> str:
         return "" if args.recovery_save_interval else "the command has --recovery-save-interval 0"
     if reason := _why_no_default(args, "--recovery-save-interval N"):
         return reason
-    if not option(args, "save"):
+    options = view(args)
+    if not options.save:
         return "the framework has turned --save off"
-    if option(args, "save_interval") == 1:
+    if options.save_interval == 1:
         return "the script saves after every rollout"
-    if option(args, "rollout_global_dataset") and not has_stock_data_source(args):
+    if options.rollout_global_dataset and not has_stock_data_source(args):
         return "a custom --data-source-path saves its position only as planned, so it needs --recovery-save-interval N"
     Settings(args).measures_recovery_interval = True
     return ""
 
 
-def choose_lean_steps(framework: str, installed: Installed, args: Namespace) -> str:
+def choose_lean_steps(installed: Installed, args: Namespace) -> str:
     """Turn on --lean-steps if it omits any work."""
     if args.no_lean_steps:
         args.lean_steps = False
@@ -51,16 +52,16 @@ def choose_lean_steps(framework: str, installed: Installed, args: Namespace) -> 
         return reason
     if unread := unread_code(installed, args).step:
         return _UNREAD.format(", ".join(unread))
-    needs = needs_of(framework, options_by_role(args)["actor"])
+    needs = needs_of(options_by_role(args)["actor"])
     if not omitted(needs):
         return f"nothing can be omitted. {describe_kept(needs)}".rstrip(". ")
-    if Work.ZEROS in omitted(needs) and (option(args, "deterministic") or option(args, "deterministic_mode")):
+    if Work.ZEROS in omitted(needs) and (view(args).deterministic or view(args).deterministic_mode):
         return "the run is deterministic, and a resume would omit samples in other rollouts, which changes the rounding"
     args.lean_steps = True
     return ""
 
 
-def choose_low_memory_logprobs(framework: str, installed: Installed, args: Namespace) -> str:
+def choose_low_memory_logprobs(installed: Installed, args: Namespace) -> str:
     """Turn on --low-memory-logprobs if no code can replace the loss. Such code would end the run only when it runs."""
     if args.no_low_memory_logprobs:
         args.low_memory_logprobs = False
@@ -69,12 +70,12 @@ def choose_low_memory_logprobs(framework: str, installed: Installed, args: Names
         return ""
     if reason := _why_no_default(args, LOW_MEMORY) or installed.obstacle(Feature.LOW_MEMORY):
         return reason
-    if framework != "slime":
-        return f"in Miles, they have not run on a GPU and need {LOW_MEMORY}"
+    if reason := installed.adapter.against_low_memory_default:
+        return reason
     if args.true_on_policy:
         return "--true-on-policy computes the logprobs"
     roles = options_by_role(args).values()
-    if problems := [problem for options in roles for problem in low_memory_problems(framework, options)]:
+    if problems := [problem for options in roles for problem in rule_problems(options, LOW_MEMORY)]:
         return f"the run has {problems[0].partition(':')[0]}"
     if unread := unread_code(installed, args):
         return _UNREAD.format(unread)
@@ -87,4 +88,4 @@ def choose_low_memory_logprobs(framework: str, installed: Installed, args: Names
 def _why_no_default(args: Namespace, flag: str) -> str:
     if not args.run_dir:
         return f"the command has neither {RUN_DIR} nor {flag}"
-    return "the launch trains nothing" if option(args, "debug_rollout_only") or option(args, "num_rollout") == 0 else ""
+    return "the launch trains nothing" if view(args).debug_rollout_only or view(args).num_rollout == 0 else ""

@@ -16,10 +16,11 @@ from trainer_hooks.frameworks.checkpoints.optimizer_options import changed_optio
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
 from trainer_hooks.frameworks.options.lean_steps import describe, describe_metrics, needs_of
 from trainer_hooks.frameworks.options.rules import ROLLOUTS
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.samples.zero_advantages import SKIP
 
 
@@ -32,7 +33,6 @@ class Plan:
         no_recovery_saves, no_lean_steps, no_low_memory: Why that feature is off, if it is.
     """
 
-    framework: str
     version: str
     passed_over: Path | None = None
     no_recovery_saves: str = ""
@@ -49,11 +49,11 @@ class Plan:
         return "\n".join([f"The plan of this launch, with megatron-rollout {__version__} and {self.version}:", *lines])
 
     def _rows(self, args: Namespace, start: Start) -> Iterator[tuple[str, str]]:
-        has_cells = args.num_trainer_cells is not None and not option(args, "debug_rollout_only")
+        has_cells = args.num_trainer_cells is not None and not view(args).debug_rollout_only
         yield "Run", _run(args, start, has_cells)
         yield "Loads", "; for the critic, ".join(map(_loads, start.roles.values()))
         if self.passed_over and not args.scratch_dir:
-            remedy = f"To begin the run from it, add --save {args.save}"
+            remedy = f"To begin the run from it, add --save {view(args).save}"
             yield "Does not load", f"{self.passed_over}, which is from an earlier run of the script. {remedy}"
         if has_cells and (changes := changed_options(start.roles)):
             yield "Changes", changes
@@ -61,7 +61,7 @@ class Plan:
         yield "Saves", _saves(args, start, has_cells)
         if has_cells:
             yield "Recovery saves", _feature(self.no_recovery_saves) or _recovery_interval(args)
-        if exports := option(start.roles["actor"], "save_hf"):
+        if exports := view(start.roles["actor"]).save_hf:
             when = "now, from the loaded checkpoint" if has_cells and start.is_finished else "with the script's saves"
             yield "Exports", f"to {exports}, {when}"
         yield from self._lean_steps(args)
@@ -76,7 +76,7 @@ class Plan:
         if not args.lean_steps:
             yield "Lean steps", _feature(self.no_lean_steps or "the warning above applies")
             return
-        needs = needs_of(self.framework, options_by_role(args)["actor"])
+        needs = needs_of(options_by_role(args)["actor"])
         skips = f" {SKIP} omits its samples in every rollout." if args.skip_zero_advantages else ""
         yield "Lean steps", f"on. {describe(needs)}{skips}"
         if metrics := describe_metrics(needs):
@@ -100,36 +100,38 @@ def _run(args: Namespace, start: Start, has_cells: bool) -> str:
 
 
 def _loads(role: Namespace) -> str:
-    load = option(role, "load") or option(role, "hf_checkpoint")
+    load = view(role).load or view(role).hf_checkpoint
     if (rollout := loaded_rollout(role)) is None:
         return f"the weights in {load}"
-    has_no_optimizer = option(role, "no_load_optim") and not option(role, "lora_rank")
+    has_no_optimizer = view(role).no_load_optim and not view(role).lora_rank
     return f"the checkpoint {path_of(load, rollout)}{', without its optimizer' if has_no_optimizer else ''}"
 
 
 def _trains(args: Namespace, start: Start, has_cells: bool) -> str:
-    rollouts = option(args, "num_rollout")
-    if option(args, "debug_rollout_only") or rollouts == 0:
+    options = view(args)
+    rollouts = options.num_rollout
+    if options.debug_rollout_only or rollouts == 0:
         return "nothing"
     if start.is_finished:
         return f"nothing, because it has trained its {rollouts} rollouts. To go on, raise --num-rollout"
-    end = f"to {rollouts - 1}" if rollouts else f"to the end of --num-epoch {option(args, 'num_epoch')}"
+    end = f"to {rollouts - 1}" if rollouts else f"to the end of --num-epoch {options.num_epoch}"
     text = f"rollouts {start.first_rollout} {end}"
-    if has_cells and (nodes := option(args, "actor_num_nodes")):
-        cells, gpus = args.num_trainer_cells, nodes * args.actor_num_gpus_per_node
+    if has_cells and (nodes := options.actor_num_nodes):
+        cells, gpus = args.num_trainer_cells, nodes * options.actor_num_gpus_per_node
         text += f", in {_counted(cells, 'trainer cell')} of {_counted(gpus // cells, 'GPU')}"
     return text
 
 
 def _saves(args: Namespace, start: Start, has_cells: bool) -> str:
-    directories = [option(role, "save") for role in start.roles.values()]
-    interval = option(args, "save_interval")
-    if not directories[0] or option(args, "debug_rollout_only") or option(args, "num_rollout") == 0:
+    directories = [view(role).save for role in start.roles.values()]
+    options = view(args)
+    interval = options.save_interval
+    if not directories[0] or options.debug_rollout_only or options.num_rollout == 0:
         return "nothing" if directories[0] else "nothing, because the run has no --save"
     occasions = [f"every {_counted(interval, 'rollout')}"] if interval and interval != ONLY_AT_THE_END else []
-    occasions += ["after each epoch" if option(args, "num_epoch") else "after the last rollout"]
+    occasions += ["after each epoch" if options.num_epoch else "after the last rollout"]
     occasions += ["at a stop or an error"] * has_cells
-    without = ", without the optimizer (--no-save-optim)" if option(args, "no_save_optim") else ""
+    without = ", without the optimizer (--no-save-optim)" if options.no_save_optim else ""
     return f"to {' and '.join(filter(None, directories))}: {', '.join(occasions)}{without}"
 
 
@@ -140,7 +142,7 @@ def _recovery_interval(args: Namespace) -> str:
 
 
 def _engine(args: Namespace) -> str:
-    if option(args, "debug_train_only"):
+    if view(args).debug_train_only:
         return "none, because the run only trains"
     if wants_megatron(args):
         return "Megatron rollouts" + ", with --true-on-policy" * bool(args.true_on_policy)

@@ -22,14 +22,15 @@ from pathlib import Path
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.heartbeat import MISSED_S, last_beat
 from trainer_hooks.failures import needed_directory
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of, tracked, tracker_of
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
 from trainer_hooks.frameworks.launcher.override_files import OverrideFile
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.stop.ending import is_end, last_turn
 
 _REPLACED = "--load --save --critic-load --critic-save --megatron-config-path"
@@ -98,7 +99,7 @@ def _expand_run_dir(given: argparse.Namespace) -> Path | None:
     if any(given.megatron_config_path[-1:]):
         words += ["--megatron-config-path", _without_paths(given, directory, has_model, keeps_critic)]
     words += [] if output_dir else ["--output-dir", directory]
-    words += [] if given.num_trainer_cells or _asks_miles_for_cells(words) else [CELLS, "1"]
+    words += [] if given.num_trainer_cells or adapter().asks_for_cells(words) else [CELLS, "1"]
     sys.argv[1:] = words
     return passed_over
 
@@ -158,12 +159,6 @@ def temporary_directory() -> str:
     return directory.name
 
 
-def _asks_miles_for_cells(words: Sequence[str]) -> bool:
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--ft-components", nargs="*", default=[])
-    return "--use-fault-tolerance" in words and "train" in parser.parse_known_args(words)[0].ft_components
-
-
 def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
     """Raise ConfigError for --dry-run through a launch script while the run is active, as such scripts kill Ray first."""
     given, _ = _read(job_options, f"{RUN_DIR} --output-dir")
@@ -177,7 +172,7 @@ def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
 
 def check_save(args: argparse.Namespace) -> None:
     """Raise ConfigError if the framework's validation has moved --save out of --run-dir again."""
-    save = option(args, "save")
+    save = view(args).save
     if args.run_dir and save and not args.scratch_dir and not is_same_directory(save, checkpoints_in(args.run_dir)):
         problem = f"{RUN_DIR} {args.run_dir} cannot replace the `save` in --custom-config-path, which is {save}"
         raise ConfigError([f"{problem}; remove it from that file"])

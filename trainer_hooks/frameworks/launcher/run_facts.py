@@ -17,7 +17,7 @@ from pathlib import Path
 
 from megatron_rollout import __version__
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 FACTS_FILE = "run_facts.json"
 #: The layout has this key only if the run is meant to have no logprob mismatch at all.
@@ -40,8 +40,9 @@ def gpus_here() -> list[str]:
 
 def write_run_facts(args: Namespace, framework_version: str) -> None:
     """Write `FACTS_FILE` into --scratch-dir, or into the --output-dir of cells. The run goes on if that fails."""
-    has_cells = option(args, "num_trainer_cells") is not None and not option(args, "debug_rollout_only")
-    if not (directory := args.scratch_dir or (has_cells and option(args, "output_dir"))):
+    options = view(args)
+    has_cells = options.num_trainer_cells is not None and not options.debug_rollout_only
+    if not (directory := args.scratch_dir or (has_cells and options.output_dir)):
         return
     path = Path(directory, FACTS_FILE)
     with optional_file(path):
@@ -57,7 +58,7 @@ def write_run_facts(args: Namespace, framework_version: str) -> None:
 def _model(args: Namespace) -> dict[str, object]:
     """Return the model's type and sizes. Its name is left out, because it is part of a path and may be confidential."""
     try:
-        config = json.loads(Path(args.hf_checkpoint or "", "config.json").read_text())
+        config = json.loads(Path(view(args).hf_checkpoint or "", "config.json").read_text())
     except (OSError, ValueError):
         return {}
     config = config.get("text_config") or config
@@ -65,18 +66,19 @@ def _model(args: Namespace) -> dict[str, object]:
 
 
 def _layout(args: Namespace) -> dict[str, object]:
+    options = view(args)
     layout = {
-        "trainer nodes": option(args, "actor_num_nodes"),
-        "trainer GPUs per node": option(args, "actor_num_gpus_per_node"),
-        "TP": option(args, "tensor_model_parallel_size"),
-        "PP": option(args, "pipeline_model_parallel_size"),
-        "CP": option(args, "context_parallel_size"),
-        "EP": option(args, "expert_model_parallel_size"),
+        "trainer nodes": options.actor_num_nodes,
+        "trainer GPUs per node": options.actor_num_gpus_per_node,
+        "TP": options.tensor_model_parallel_size,
+        "PP": options.pipeline_model_parallel_size,
+        "CP": options.context_parallel_size,
+        "EP": options.expert_model_parallel_size,
         "trainer cells": args.num_trainer_cells,
-        "colocated": bool(option(args, "colocate")) or "--colocate" in sys.argv,  # --debug-rollout-only resets it.
-        "rollout GPUs": option(args, "rollout_num_gpus"),
-        "GPUs per server": option(args, "rollout_num_gpus_per_engine"),
+        "colocated": bool(options.colocate) or "--colocate" in sys.argv,  # --debug-rollout-only resets it.
+        "rollout GPUs": options.rollout_num_gpus,
+        "GPUs per server": options.rollout_num_gpus_per_engine,
         "engine": args.rollout_backend or "sglang",
-        TRUE_ON_POLICY: option(args, "true_on_policy") or option(args, "true_on_policy_mode") or None,
+        TRUE_ON_POLICY: options.true_on_policy or options.true_on_policy_mode or None,
     }
     return {name: value for name, value in layout.items() if value is not None}

@@ -7,7 +7,6 @@ redirected again after it.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import re
@@ -15,18 +14,17 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from types import ModuleType
 
 from megatron_rollout.config.flags import ConfigError
-from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.failures import needed_directory
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
 from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.launcher.override_files import Options, OverrideFile, read_yaml
 from trainer_hooks.frameworks.launcher.run_dir import temporary_directory
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
-from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
@@ -37,30 +35,36 @@ _MARK = ".scratch"
 _DUMPER_SETTINGS = ("dumper_inference", "dumper_fwd_only", "dumper_fwd_bwd")
 
 
-def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
-    """Call `parse`, which is the `parse_args` of the module `arguments`, and apply --scratch-dir if it is given."""
+def parse_into_scratch[T](parse: Callable[[], T]) -> T:
+    """Call `parse`, which is the framework's parser, and apply --scratch-dir if it is given."""
     flags = [text.partition("=")[0] for text in sys.argv[1:]]
     if not any(len(text) > len("--s") and FLAG.startswith(text) for text in flags):  # argparse accepts a prefix.
         return parse()
 
-    def validate(original: Original, args: Namespace, *more: object, **named: object) -> object:
-        """Move the outputs of a run with --scratch-dir."""
-        if args.scratch_dir is None:
-            return original(args, *more, **named)
-        _check_custom_config(args)
-        is_dry_run = option(args, "dry_run")
-        scratch = _claim(args.scratch_dir, is_dry_run)
-        _start_over(args, scratch, Path(temporary_directory()) if is_dry_run else scratch)
-        _move_outputs(args, scratch)
-        result = original(args, *more, **named)
-        _move_outputs(args, scratch)
-        _check_the_rest(args)
-        logger.warning("This run writes its outputs to %s (%s), and not where its other options say.", scratch, FLAG)
-        return result
-
-    with contextlib.ExitStack() as patches:
-        wrapper_of(arguments, ("slime_validate_args", "miles_validate_args"), until=patches)(validate)
+    with adapter().around_validation(_prepare, _finish):
         return parse()
+
+
+def _prepare(args: Namespace) -> None:
+    """Move the outputs that the command line names."""
+    if args.scratch_dir is None:
+        return
+    _check_custom_config(args)
+    scratch = _claim(args.scratch_dir, args.dry_run)
+    _start_over(args, scratch, Path(temporary_directory()) if args.dry_run else scratch)
+    _move_outputs(args, scratch)
+    args.scratch_dir = str(scratch)
+
+
+def _finish(args: Namespace) -> None:
+    """Move the outputs that the validation has added. It may have made a copy of the options for that."""
+    if args.scratch_dir is None:
+        return
+    _move_outputs(args, Path(args.scratch_dir))
+    _check_the_rest(args)
+    logger.warning(
+        "This run writes its outputs to %s (%s), and not where its other options say.", args.scratch_dir, FLAG
+    )
 
 
 def _check_custom_config(args: Namespace) -> None:
@@ -68,7 +72,7 @@ def _check_custom_config(args: Namespace) -> None:
 
     The framework applies that file during its validation, which is too late for --scratch-dir to redirect them.
     """
-    path = option(args, "custom_config_path")
+    path = view(args).custom_config_path
     config = read_yaml(path) if path else None
     if late := [name for name in ("load", "critic_load", *OVERRIDE_FILES) if name in (config or {})]:
         flags = " and ".join(f"--{name.replace('_', '-')}" for name in late)
@@ -80,7 +84,7 @@ def _claim(directory: str, is_dry_run: bool) -> Path:
     scratch = Path(os.path.abspath(directory))  # Ray's actors may start elsewhere.
     if not directory or re.search("[{}]", str(scratch)):
         raise ConfigError(
-            [f"{FLAG} {directory!r}: name a directory without braces, which slime and Miles treat as placeholders"]
+            [f"{FLAG} {directory!r}: name a directory without braces, which the framework treats as placeholders"]
         )
     try:
         with needed_directory(FLAG, scratch):
@@ -96,11 +100,11 @@ def _claim(directory: str, is_dry_run: bool) -> Path:
 
 def _start_over(args: Namespace, scratch: Path, copies: Path) -> None:
     """Keep the run from resuming its real checkpoints, and redirect the outputs of its YAML files in their `copies`."""
-    files = {name: OverrideFile(path) for name in OVERRIDE_FILES if (path := option(args, name))}
+    files = {name: OverrideFile(path) for name in OVERRIDE_FILES if (path := view(args)[name])}
     all_options = [vars(args), *(overrides for file in files.values() for _, overrides in file.overrides)]
     saves = [options[name] for options in all_options for name in ("save", "critic_save") if options.get(name)]
     saves += [critic_directory(path) for path in saves]
-    can_start_over = bool(args.ref_load or initial_load(args)) or option(args, "megatron_to_hf_mode") == "bridge"
+    can_start_over = bool(view(args).ref_load or initial_load()) or view(args).megatron_to_hf_mode == "bridge"
     if can_start_over:
         vars(args).update(dict.fromkeys(_resuming_options(vars(args), saves)))
     for name, file in files.items():
@@ -128,9 +132,9 @@ def _resuming_options(options: Options, saves: Sequence[str]) -> list[str]:
 def _move_outputs(args: Namespace, scratch: Path) -> None:
     _move(vars(args), scratch)
     args.output_dir = str(scratch)
-    if option(args, "use_wandb"):
+    if view(args).use_wandb:
         args.wandb_dir = str(scratch)
-        args.wandb_mode = "disabled" if args.wandb_mode == "disabled" else "offline"
+        args.wandb_mode = "disabled" if view(args).wandb_mode == "disabled" else "offline"
 
 
 def _move(options: Options, scratch: Path) -> None:
@@ -157,10 +161,11 @@ def _moved(name: str, path: str, scratch: Path) -> str:
 
 def _check_the_rest(args: Namespace) -> None:
     """Raise ConfigError or warn for options with which the run may still change things outside the scratch directory."""
-    if option(args, "multi_lora"):
+    options = view(args)
+    if options.multi_lora:
         raise ConfigError([f"{FLAG} cannot move the `save` of each adapter with multi-LoRA; try a single adapter"])
-    has_external_services = option(args, "rollout_external") or option(args, "sglang_router_ip")
-    if has_external_services and not option(args, "debug_train_only"):
+    has_external_services = options.rollout_external or options.sglang_router_ip
+    if has_external_services and not options.debug_train_only:
         problem = f"{FLAG} cannot isolate external servers or routers, which the real run may use"
         raise ConfigError([f"{problem}; let the framework start its own, or leave out {FLAG}"])
     for key, value in vars(args).items():

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import importlib
 import inspect
 import logging
 import time
@@ -24,9 +23,9 @@ from megatron_rollout.distributed.ports import base_url
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.imported_names import replace_everywhere
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.releases.needs import Feature
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.targets import Feature
 
 logger = logging.getLogger(__name__)
 
@@ -42,17 +41,13 @@ class StartCheck:
         self._installed = installed
         self._args = args
         self._features = set(features)
-        self._timeout_s = args.cell_start_timeout  # The adapter of slime 0.4.0 later removes that option.
+        self._timeout_s = args.cell_start_timeout
         self._has_run = False
 
-    def install(self, framework: str) -> None:
-        """Run the check after the function of `ray.placement_group` that completes the start.
-
-        With a worker manager, that is the first weight update, before which a colocated server does not listen.
-        """
-        module = importlib.import_module(f"{framework}.ray.placement_group")
-        name = "update_weights" if hasattr(module, "update_weights") else "create_training_models"
-        original = getattr(module, name)
+    def install(self) -> None:
+        """Run the check after the framework's function that completes the start."""
+        target = self._installed.adapter.targets.complete_start
+        original = target.get()
 
         def checked(*given: object, **named: object) -> Any:
             result = original(*given, **named)
@@ -66,7 +61,7 @@ class StartCheck:
             return result
 
         wrapper = checked_coroutine if inspect.iscoroutinefunction(original) else checked
-        replace_everywhere(module, name, functools.wraps(original)(wrapper))
+        replace_everywhere(target.owner, target.name, functools.wraps(original)(wrapper))
 
     def warn_if_skipped(self) -> None:
         """Warn at the script's end if it has never called that function."""
@@ -93,7 +88,7 @@ class StartCheck:
         if managers:
             addresses = ray.get(managers[0].__ray_call__.remote(_router_addresses), timeout=self._timeout_s)
         else:
-            addresses = [(option(self._args, "sglang_router_ip"), option(self._args, "sglang_router_port"))]
+            addresses = [(view(self._args).sglang_router_ip, view(self._args).sglang_router_port)]
         if not (urls := [base_url(host.strip("[]"), port) for host, port in addresses if host and port]):
             _warn_unverified("the address of the framework's router is unknown")
         return urls
@@ -115,7 +110,7 @@ class StartCheck:
 
     def _ask_workers(self, client: httpx.Client, router: str, deadline: float) -> Iterator[tuple[str, bool]]:
         """Yield the URL of each worker that answers, and whether it is a Megatron server."""
-        token = token_of(self._args) or option(self._args, "sglang_api_key")
+        token = token_of(self._args) or view(self._args).sglang_api_key
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         for url in _workers(client, router):
             if time.monotonic() > deadline:

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY
 from trainer_hooks.frameworks.options.zero_advantages import trainer_functions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.releases.needs import Feature
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.targets import Feature
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
 logger = logging.getLogger(__name__)
@@ -70,9 +70,9 @@ def unread_code(installed: Installed, args: Namespace) -> UnreadCode:
     """
     step, functions = list(installed.unread_files), []
     for options in options_by_role(args).values():
-        if (spec := option(options, "spec")) and not training_step.is_known_function(".".join(spec)):
+        if (spec := view(options).spec) and not training_step.is_known_function(".".join(spec)):
             step.append(f"--spec {' '.join(spec)}")
-        elif spec and (os.environ | (option(options, "train_env_vars") or {})).get(_CACHES_WEIGHTS) == "1":
+        elif spec and (os.environ | (view(options).train_env_vars or {})).get(_CACHES_WEIGHTS) == "1":
             step.append(f"--spec {' '.join(spec)} with {_CACHES_WEIGHTS}=1")
         for flag, path in trainer_functions(options).items():
             if not training_step.is_known_function(str(path)):
@@ -87,7 +87,7 @@ def refuse_unread_code(installed: Installed, args: Namespace) -> None:
         gated.append((f"{CELLS} {args.num_trainer_cells}", _INDEPENDENT, "use one cell"))
     if args.low_memory_logprobs:
         gated.append((LOW_MEMORY, _SOFTMAX, "leave the option out"))
-    if not gated or option(args, "debug_rollout_only") or not (unread := unread_code(installed, args)):
+    if not gated or view(args).debug_rollout_only or not (unread := unread_code(installed, args)):
         return
     finding = _FINDING.format(installed.version, unread)
     if not args.trust_training_step:

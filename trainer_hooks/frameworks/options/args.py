@@ -1,4 +1,4 @@
-"""The options that the launcher adds to slime and Miles, and the validation of theirs.
+"""The options that the launcher adds to the framework, and the validation of theirs.
 
 All unsupported options are reported in one error, so that none is silently ignored.
 """
@@ -20,8 +20,9 @@ from megatron_rollout.serve.sglang_variables import variable_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
-from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
+from trainer_hooks.frameworks.settings import SETTINGS, Settings, roles
 from trainer_hooks.samples.zero_advantages import LEAN
 
 if TYPE_CHECKING:
@@ -107,10 +108,11 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
 
 def smallest_cell(args: argparse.Namespace) -> int:
     """Return the number of ranks in one model replica."""
-    tp = option(args, "tensor_model_parallel_size") or 1
-    experts = (option(args, "expert_model_parallel_size") or 1) * (option(args, "expert_tensor_parallel_size") or tp)
-    stage = math.lcm(tp * (option(args, "context_parallel_size") or 1), experts)
-    return stage * int(option(args, "pipeline_model_parallel_size") or 1)
+    options = view(args)
+    tp = options.tensor_model_parallel_size or 1
+    experts = (options.expert_model_parallel_size or 1) * (options.expert_tensor_parallel_size or tp)
+    stage = math.lcm(tp * (options.context_parallel_size or 1), experts)
+    return stage * int(options.pipeline_model_parallel_size or 1)
 
 
 def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
@@ -126,11 +128,11 @@ def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
                 f"--num-trainer-cells {cells}: {gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node) "
                 f"do not make {cells} cells of a multiple of {ranks} ranks (TP x PP x CP, EP x ETP x PP)"
             )
-    engine = option(args, "rollout_num_gpus_per_engine") or 1
+    engine = view(args).rollout_num_gpus_per_engine or 1
     if (
-        option(args, "colocate")
+        view(args).colocate
         and not problems
-        and args.actor_num_nodes * args.actor_num_gpus_per_node // cells % engine
+        and view(args).actor_num_nodes * view(args).actor_num_gpus_per_node // cells % engine
     ):
         problems.append(
             f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine must lie within one trainer cell"
@@ -141,7 +143,7 @@ def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
 
 def wants_megatron(args: argparse.Namespace) -> bool:
     """Return whether the run uses `--rollout-backend megatron`."""
-    return option(args, "rollout_backend") == BACKEND
+    return view(args).rollout_backend == BACKEND
 
 
 def token_problems(args: argparse.Namespace) -> list[str]:
@@ -155,41 +157,37 @@ def token_problems(args: argparse.Namespace) -> list[str]:
 
 
 def common_problems(args: argparse.Namespace) -> list[str]:
-    """Return one message for each option of both frameworks that Megatron rollouts do not support."""
+    """Return one message for each option of any framework that Megatron rollouts do not support."""
     problems = token_problems(args) + rule_problems(args, ROLLOUTS) + variable_problems(os.environ)
-    if option(args, "use_rollout_indexer_replay") and (model := model_of(args)) and model.indexer is None:
-        problems.append(f"--use-rollout-indexer-replay: the model of {args.hf_checkpoint} has no sparse attention")
-    if option(args, "multimodal_keys"):
+    options = view(args)
+    if options.use_rollout_indexer_replay and (model := model_of(args)) and model.indexer is None:
+        problems.append(f"--use-rollout-indexer-replay: the model of {options.hf_checkpoint} has no sparse attention")
+    if options.multimodal_keys:
         problems += [f"--multimodal-keys: {line}" for line in _image_problems(args)]
     names = [flag.removeprefix("--sglang-") for flag in Settings(args).given_sglang_options]
-    settings = {name: option(args, f"sglang_{name.replace('-', '_')}") for name in names}
+    settings = {name: options[f"sglang_{name.replace('-', '_')}"] for name in names}
     for_servers = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_FRAMEWORKS)}
     problems += [f"--sglang-{line}" for line in option_problems(for_servers)]
-    gpus = option(args, "rollout_num_gpus_per_engine") or 1
-    pp = option(args, "rollout_pipeline_model_parallel_size") or option(args, "sglang_pp_size") or 1
-    if (tp := option(args, "rollout_tensor_model_parallel_size") or max(1, gpus // pp)) * pp != gpus:
+    gpus = options.rollout_num_gpus_per_engine or 1
+    pp = options.rollout_pipeline_model_parallel_size or options.sglang_pp_size or 1
+    if (tp := options.rollout_tensor_model_parallel_size or max(1, gpus // pp)) * pp != gpus:
         problems.append(f"--rollout-num-gpus-per-engine {gpus}: the rollout layout TP {tp} x PP {pp} needs {tp * pp}")
-    return problems + model_problems(args.hf_checkpoint, max(1, gpus // pp), pp, option(args, "sglang_context_length"))
+    return problems + model_problems(options.hf_checkpoint, max(1, gpus // pp), pp, options.sglang_context_length)
 
 
 def model_of(args: argparse.Namespace) -> Architecture | None:
     """Return the architecture of --hf-checkpoint, or None if it cannot be read, which `common_problems` reports."""
     try:
-        return read_architecture(args.hf_checkpoint)
+        return read_architecture(view(args).hf_checkpoint)
     except (ValueError, OSError):
         return None
 
 
 def _image_problems(args: argparse.Namespace) -> list[str]:
-    problems = [f"{kind} is not supported, only image" for kind in args.multimodal_keys if kind != "image"]
-    default_rollout = option(args, "rollout_function_path") == "slime.rollout.sglang_rollout.generate_rollout"
-    if default_rollout and args.partial_rollout and not args.custom_generate_function_path:
-        problems.append(
-            "with --partial-rollout, slime resumes a sample that has images without its partial response; "
-            "use a --custom-generate-function-path that sends input_ids"
-        )
+    options = view(args)
+    problems = [f"{kind} is not supported, only image" for kind in options.multimodal_keys if kind != "image"]
     try:
-        read_vision_config(args.hf_checkpoint)
+        read_vision_config(options.hf_checkpoint)
     except ValueError as error:
         problems.append(str(error))
     return problems
@@ -204,7 +202,7 @@ def group_problems(args: argparse.Namespace, group: ServerGroupConfig) -> list[s
         return [f"worker_type {kind}: prefill-decode disaggregation is not supported; use regular"]
 
     def setting(name: str) -> Any:
-        return group.overrides.get(name, option(args, f"sglang_{name}"))
+        return group.overrides.get(name, view(args)[f"sglang_{name}"])
 
     problems = setting_problems(group.overrides)
     if (setting("dp_size") or 1) > 1 and not setting("enable_dp_attention"):

@@ -9,9 +9,9 @@ from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.config_summary import ROPE_SCALING, config_file, summarize_config
 from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.frameworks.init_hooks import add_init_hook
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.releases.needs import Feature
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.targets import Feature
 
 #: The only scaling of RoPE that the frameworks can give Megatron, with --use-rope-scaling.
 _LLAMA_3_1 = dict(
@@ -21,10 +21,11 @@ _LLAMA_3_1 = dict(
 
 def architecture_with_missing_rope(args: Namespace) -> Architecture | None:
     """Return the model's architecture if it scales RoPE and the framework alone would not, and otherwise None."""
-    reads_config = option(args, "megatron_to_hf_mode") == "bridge" or option(args, "train_backend") == "fsdp"
-    if reads_config or option(args, "custom_model_provider_path"):
+    options = view(args)
+    reads_config = options.megatron_to_hf_mode == "bridge" or options.train_backend == "fsdp"
+    if reads_config or options.custom_model_provider_path:
         return None
-    checkpoint = option(args, "hf_checkpoint")
+    checkpoint = options.hf_checkpoint
     if not summarize_config(checkpoint).get(ROPE_SCALING) or (file := config_file(checkpoint)) is None:
         return None
     try:
@@ -32,17 +33,17 @@ def architecture_with_missing_rope(args: Namespace) -> Architecture | None:
     except ValueError:  # A family that we cannot read trains as in the framework alone.
         return None
     rope = dict(architecture.rope_scaling)
-    is_passed = option(args, "use_rope_scaling") and _LLAMA_3_1.items() <= rope.items()
+    is_passed = options.use_rope_scaling and _LLAMA_3_1.items() <= rope.items()
     has_own_options = architecture.latent or architecture.attention_layers
     return architecture if rope and not is_passed and not has_own_options else None
 
 
-def use_rope_scaling(framework: str, installed: Installed, args: Namespace) -> None:
+def use_rope_scaling(installed: Installed, args: Namespace) -> None:
     """Make each train actor apply the scaling that it lacks. Raise ConfigError if this release has no hook for that."""
-    if option(args, "debug_rollout_only") or architecture_with_missing_rope(args) is None:
+    if view(args).debug_rollout_only or architecture_with_missing_rope(args) is None:
         return
-    if obstacle := installed.obstacle(Feature.INIT_HOOKS):
-        problem = f"--hf-checkpoint {args.hf_checkpoint} scales RoPE, so the trainer would compute another model"
-        remedy = f"Use {installed.tested_release}, or --megatron-to-hf-mode bridge"
+    if obstacle := installed.obstacle(Feature.ROPE_SCALING):
+        problem = f"--hf-checkpoint {view(args).hf_checkpoint} scales RoPE, so the trainer would compute another model"
+        remedy = f"Use {installed.adapter.release}, or --megatron-to-hf-mode bridge"
         raise ConfigError([f"{problem} than the servers. The plugin cannot correct that here: {obstacle}. {remedy}."])
-    add_init_hook(framework, args, "trainer_hooks.frameworks.rank.rope.install")
+    add_init_hook(args, "trainer_hooks.frameworks.rank.rope.install")

@@ -5,28 +5,21 @@ from __future__ import annotations
 from argparse import Namespace
 
 from trainer_hooks.frameworks.init_hooks import add_init_hook
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if, wants_megatron
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
-from trainer_hooks.frameworks.settings import option
-
-
-def low_memory_problems(framework: str, args: Namespace) -> list[str]:
-    """Return one error message for each option that needs the full logits, or is not known to work without them."""
-    of_framework = (
-        rule_problems(args, LOW_MEMORY, "slime") if framework == "slime" else rule_problems(args, LOW_MEMORY, "miles")
-    )
-    return rule_problems(args, LOW_MEMORY) + of_framework
 
 
 def can_keep_activations(args: Namespace) -> bool:
     """Return whether the run recomputes all layers, and could do without that if its memory allowed it."""
-    recomputes = option(args, "recompute_granularity"), option(args, "recompute_method")
-    always_recomputes = option(args, "true_on_policy")
-    has_graphs = option(args, "cuda_graph_impl") not in (None, "none")  # A graph's layers may have no hooks.
+    options = view(args)
+    recomputes = options.recompute_granularity, options.recompute_method
+    always_recomputes = options.true_on_policy
+    has_graphs = options.cuda_graph_impl not in (None, "none")  # A graph's layers may have no hooks.
     return recomputes == ("full", "uniform") and not (always_recomputes or has_graphs)
 
 
-def use_memory_hooks(framework: str, args: Namespace) -> None:
+def use_memory_hooks(args: Namespace) -> None:
     """Add the train actors' hooks for --low-memory-logprobs and for advice after an out-of-memory error.
 
     Call this before `use_exact_training`, whose logprobs must replace those of --low-memory-logprobs.
@@ -35,8 +28,8 @@ def use_memory_hooks(framework: str, args: Namespace) -> None:
         ConfigError: The run cannot use --low-memory-logprobs.
     """
     if args.low_memory_logprobs:
-        raise_if(low_memory_problems(framework, args), LOW_MEMORY)
-        add_init_hook(framework, args, "trainer_hooks.frameworks.rank.low_memory.install")
+        raise_if(rule_problems(args, LOW_MEMORY), LOW_MEMORY)
+        add_init_hook(args, "trainer_hooks.frameworks.rank.low_memory.install")
     has_cells = args.num_trainer_cells is not None
     if args.low_memory_logprobs or has_cells or wants_megatron(args):
-        add_init_hook(framework, args, "trainer_hooks.frameworks.rank.out_of_memory.install")
+        add_init_hook(args, "trainer_hooks.frameworks.rank.out_of_memory.install")

@@ -11,8 +11,10 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import CELLS, SKIP, broken_rules
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings
 
 _HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
 #: Hooks that do not run in the trainer's step. Any rewards that they compute are already in the advantages that we
@@ -25,8 +27,8 @@ _SAFE_HOOKS = frozenset(
         *("rm", "rollout_log_function", "update_weight_post_write"),
     )
 )
-#: The frameworks' own importance weights only multiply the policy loss of a token.
-_SAFE_FUNCTION = re.compile(r"(slime|miles)\.backends\.[\w.]+\.(vanilla_tis|icepop)_function")
+#: The framework's own importance weights only multiply the policy loss of a token.
+_SAFE_FUNCTIONS = ("vanilla_tis_function", "icepop_function")
 _LOSS_COEFFICIENT = re.compile(r"\w+_loss_coeff?")
 
 
@@ -46,7 +48,7 @@ class Obstacle(NamedTuple):
 
 def skip_problems(args: Namespace) -> list[str]:
     """Return the error messages with which --skip-zero-advantages rejects these options."""
-    if option(args, "num_trainer_cells") is None:
+    if view(args).num_trainer_cells is None:
         return [f"it needs {CELLS}; 1 is enough"]
     return list(map(str, skip_obstacles(args)))
 
@@ -66,7 +68,7 @@ def model_skip_obstacles(args: Namespace, config: Any) -> list[Obstacle]:
         obstacle if obstacle in of_options else obstacle._replace(reason=reason)
         for obstacle in skip_obstacles(Namespace(**vars(args) | vars(config)))
     ]
-    if option(args, "calculate_per_token_loss") and not config.calculate_per_token_loss:
+    if view(args).calculate_per_token_loss and not config.calculate_per_token_loss:
         obstacles.append(
             Obstacle("--calculate-per-token-loss", "this model averages each micro-batch by itself; leave it out")
         )
@@ -87,15 +89,19 @@ def trainer_functions(args: Namespace) -> dict[str, str]:
             continue
         if name in replaced and str(path).startswith("trainer_hooks.frameworks."):
             path = replaced[name]
-        if path and not _SAFE_FUNCTION.fullmatch(str(path)):
+        if path and not _is_safe_function(str(path)):
             functions[_flag(name)] = path
     return functions
 
 
+def _is_safe_function(path: str) -> bool:
+    return path.startswith(f"{adapter().package}.backends.") and path.rpartition(".")[2] in _SAFE_FUNCTIONS
+
+
 def _rule_obstacles(args: Namespace) -> Iterator[Obstacle]:
-    for rule in broken_rules(args, SKIP) + broken_rules(args, SKIP, "slime"):
-        value = option(args, rule.name) if rule.allowed else ""
-        yield Obstacle(rule.flag, rule.remedy, getattr(value, "value", value))  # Miles has enums.
+    for rule in broken_rules(args, SKIP):
+        value = view(args)[rule.name] if rule.allowed else ""
+        yield Obstacle(rule.flag, rule.remedy, getattr(value, "value", value))  # It may be an enum.
 
 
 def _hook_obstacles(args: Namespace) -> Iterator[Obstacle]:
@@ -105,8 +111,8 @@ def _hook_obstacles(args: Namespace) -> Iterator[Obstacle]:
 
 def _coefficient_obstacles(args: Namespace) -> Iterator[Obstacle]:
     is_off = {
-        "kl_loss_coef": not option(args, "use_kl_loss"),
-        "moe_aux_loss_coeff": option(args, "moe_router_load_balancing_type") == "none",
+        "kl_loss_coef": not view(args).use_kl_loss,
+        "moe_aux_loss_coeff": view(args).moe_router_load_balancing_type == "none",
     }
     for name, value in vars(args).items():
         if _LOSS_COEFFICIENT.fullmatch(name) and value and not is_off.get(name):

@@ -1,6 +1,6 @@
 """The rank side of weight updates from a framework's train actor to rollout engines that may fail.
 
-In slime and Miles, a failing engine raises on the one rank that talks to it, and the other ranks then hang in a collective.
+In the frameworks, a failing engine raises on the one rank that talks to it, and the other ranks then hang in a collective.
 Here that rank records the error, stops sending and completes the update with its peers. The driver then repeats the update.
 """
 
@@ -11,7 +11,6 @@ import time
 from argparse import Namespace
 from collections.abc import Sequence
 from concurrent.futures import wait
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import partial
 from types import ModuleType, SimpleNamespace
@@ -23,8 +22,9 @@ import torch.distributed as dist
 from ray.actor import ActorHandle
 
 from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers, start_abandonable
-from megatron_rollout.patches import Original, patch, patched, wrapper_of
+from megatron_rollout.patches import Original, patch, wrapper_of
 from megatron_rollout.runtime.device import release_cached_memory
+from trainer_hooks.frameworks.adapter import adapter
 
 #: Seconds within which a rank that waits for engines notices that its update was ended.
 _POLL_S = 1.0
@@ -107,11 +107,6 @@ class CellLock:
         return self.try_lock() and dist.distributed_c10d._get_default_store().delete_key(self._KEY)
 
 
-def rotating_once(args: Namespace, is_retry: bool) -> AbstractContextManager[object]:
-    """Return a context for one attempt at a weight update, in which a retry does not rotate --keep-old-actor's backups."""
-    return patched(args, "keep_old_actor", args.keep_old_actor and not is_retry, reason="A retry keeps the old actor.")
-
-
 class EngineGuard:
     """Defers engine failures in a framework's weight updater until the end of the update.
 
@@ -132,26 +127,17 @@ class EngineGuard:
         self.lock = CellLock()
         self._may_create_communicator = False
 
-    def install(self) -> None:
-        """Patch slime's updater modules in this process."""
-        from slime.backends.megatron_utils.update_weight import (
-            update_weight_from_distributed,
-            update_weight_from_tensor,
-        )
-
-        self.install_in(update_weight_from_distributed, update_weight_from_tensor)
-        wrapper_of(update_weight_from_tensor, "post_process_weights", params=("rollout_engines",))(self._repack_all)
-
-    def install_in(self, broadcasting: ModuleType, colocated: ModuleType, *others: ModuleType) -> None:
-        """Patch the modules of a framework's two updaters, and the `others` through which they call the engines."""
+    def install(self, *others: ModuleType) -> None:
+        """Patch the modules of the framework's two updaters, and the `others` through which they call the engines."""
+        targets = adapter().targets
         guarded = SimpleNamespace(**vars(ray) | {"get": self.get})
-        for updater_module in (broadcasting, colocated, *others):
+        for updater_module in (targets.broadcast_weights.owner, targets.send_to_colocated_engine.owner, *others):
             patch(updater_module, "ray", guarded, reason="A dead engine must not raise on one rank of a cell.")
-        for updater_module in (broadcasting, colocated):
-            params = "args", "group_name", "rollout_engines"
-            wrapper_of(updater_module, "connect_rollout_engines_from_distributed", params=params)(self._connect)
-            wrapper_of(updater_module, "update_weights_from_distributed")(self.broadcast)
-        wrapper_of(colocated, "_send_to_colocated_engine", params=("ipc_engine", "ipc_gather_group"))(self._send)
+        for target in (targets.connect_engines, targets.connect_remote_engines):
+            target.wrapper()(self._connect)
+        for target in (targets.broadcast_weights, targets.broadcast_to_remote_engines):
+            target.wrapper()(self.broadcast)
+        targets.send_to_colocated_engine.wrapper()(self._send)
         wrapper_of(dist, "broadcast")(self.post_broadcast)
 
     def abort(self) -> None:
@@ -271,7 +257,7 @@ class EngineGuard:
         if self.error is not None:
             raise EngineLost("the weight update has failed while the broadcast group was connecting")
 
-    def _repack_all(self, original: Original, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:
+    def repack_all(self, original: Original, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:
         """Make the INT4 engines that a cell has adopted repack their weights too."""
         adopted = self._updater.distributed_rollout_engines if self._updater.use_distribute else []
         original(rollout_engines=[*rollout_engines, *adopted], **kwargs)

@@ -1,6 +1,6 @@
-"""Patches shared by slime and Miles that extend gradients, losses and MoE router biases across cells.
+"""The patches that extend gradients, losses and MoE router biases across cells.
 
-Both frameworks look these functions up at each call, so users' scripts, models and losses need no changes.
+The frameworks look these functions up at each call, so users' scripts, models and losses need no changes.
 """
 
 from __future__ import annotations
@@ -10,10 +10,8 @@ import importlib
 import inspect
 import os
 import secrets
-import sys
 from argparse import Namespace
 from collections.abc import Sequence
-from types import ModuleType
 
 import torch
 import torch.distributed as dist
@@ -24,37 +22,39 @@ from torch.nn import Module
 from megatron_rollout.distributed.process_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.background import isolate_writer
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.rank.padding import Padding
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.rank.padding import Padding, allow_masked_samples
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 
-def install(rank: FrameworkRank, model: ModuleType) -> None:
-    """Patch the framework's `model` module in this rank's process, before the model is built."""
+def install(rank: FrameworkRank) -> None:
+    """Patch the framework in this rank's process, before the model is built."""
     use_ordered_grad_norm()
     keep_router_biases_in_float32()
     bind_groups_to_own_gpu()
-    updates = sys.modules.get(f"{model.__name__.partition('.')[0]}.utils.distributed_utils")
-    if updates and hasattr(updates, "_new_process_group_helper"):  # The group for weight updates is created there.
-        bind_groups_to_own_gpu(updates)
+    bind_groups_to_own_gpu(adapter().targets.new_process_group.owner)
     rank.padding = Padding()
     rank.record = CheckpointRecord()
-    rank.record.install(model)
+    rank.record.install()
     isolate_writer()
-    load_chosen_checkpoint(model)
-    _gradients(rank, model)
-    _losses(rank, model)
-    _steps(rank, model)
-    _values(rank, model)
-    _checkpoints(rank, model)
+    load_chosen_checkpoint()
+    _gradients(rank)
+    _losses(rank)
+    _steps(rank)
+    _values(rank)
+    _checkpoints(rank)
+    _log_once(rank)
+    allow_masked_samples()
 
 
-def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
+def _gradients(rank: FrameworkRank) -> None:
     """Reduce gradients across cells, and defer the router bias update until the step is committed."""
     from megatron.core.utils import get_model_config
 
@@ -62,7 +62,7 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
     finalizing = importlib.import_module("megatron.core.distributed.finalize_model_grads")
     new_bias: list[Tensor] = []  # The current step's biases, held back until the vote.
 
-    @wrapper_of(model, ("finalize_model_grads", "megatron_finalize_model_grads"))
+    @adapter().targets.finalize_model_grads.wrapper()
     def finalize_over_cells(
         original: Original, chunks: Sequence[Module], num_tokens: Tensor | None = None, **options: object
     ) -> None:
@@ -87,7 +87,7 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
         return bias
 
 
-def _losses(rank: FrameworkRank, model: ModuleType) -> None:
+def _losses(rank: FrameworkRank) -> None:
     """Rescale the losses for all cells, since the frameworks count only one cell's ranks.
 
     Padding samples get a loss of 0.
@@ -103,13 +103,13 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
         """
         return bool(get_model_config(rank.model[0]).calculate_per_token_loss)
 
-    @wrapper_of(model, "loss_function")
+    @adapter().targets.loss_function.wrapper()
     def loss_over_cells(
         original: Original, args: Namespace, *rest: object, **options: object
     ) -> tuple[Tensor, Tensor, object]:
         """Scale the loss by the number of cells."""
         value, normalizer, log = original(args, *rest, **options)
-        if not args.calculate_per_token_loss:
+        if not view(args).calculate_per_token_loss:
             value = value * rank.num_cells
         elif not divides_by_all_tokens():
             value = value * rank.part
@@ -132,8 +132,8 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
             return passed_on, aux_gradient * (0.0 if rank.padding.is_running else weight)
 
 
-def _steps(rank: FrameworkRank, model: ModuleType) -> None:
-    @wrapper_of(model, "train_one_step", params=("rollout_id", "step_id", "data_iterator", "num_microbatches"))
+def _steps(rank: FrameworkRank) -> None:
+    @adapter().targets.train_one_step.wrapper()
     def step_over_cells(original: Original, *arguments: object, **options: object) -> object:
         """Skip the steps that an earlier attempt has committed."""
         given = inspect.signature(original).bind(*arguments, **options).arguments
@@ -143,17 +143,16 @@ def _steps(rank: FrameworkRank, model: ModuleType) -> None:
         )
 
 
-def _values(rank: FrameworkRank, model: ModuleType) -> None:
+def _values(rank: FrameworkRank) -> None:
     """Make the critic reproduce its value estimates in a retry, and let the actor fetch them from any cell that has them."""
-    actor = importlib.import_module(f"{model.__package__}.actor")
 
-    @wrapper_of(actor, "forward_only")
+    @adapter().targets.forward_only.wrapper()
     def keep_values(original: Original, *arguments: object, **options: object) -> object:
         """Let a critic's values survive its cell."""
         compute = functools.partial(original, *arguments, **options)
         return rank.critic_values(compute) if rank.role == "critic" else compute()
 
-    @wrapper_of(actor, "compute_advantages_and_returns")
+    @adapter().targets.compute_advantages.wrapper()
     def advantages_with_values(original: Original, args: Namespace, data: Batch) -> None:
         """Fetch the critic's values, for which Miles would pair the ranks of the roles."""
         if rank.values is not None and "values" not in data and mpu.is_pipeline_last_stage(ignore_virtual=True):
@@ -161,38 +160,37 @@ def _values(rank: FrameworkRank, model: ModuleType) -> None:
         original(args, data)
 
     def weights() -> object:
-        return actor.named_params_and_buffers(rank.args, rank.model)
+        return adapter().targets.named_weights.get()(rank.args, rank.model)
 
     # The frameworks create no weight backups for a critic. In an actor, they replace the one that is created here.
-    backups = actor.TensorBackuper
-    rank.weights_backuper = backups.create(weights, None) if hasattr(backups, "create") else backups(weights)
+    rank.weights_backuper = rank.new_backups(weights)
 
 
-def _checkpoints(rank: FrameworkRank, model: ModuleType) -> None:
-    for module in (model, f"{model.__package__}.actor"):  # The latter loads the reference model and the teacher.
+def _checkpoints(rank: FrameworkRank) -> None:
+    for target in (adapter().targets.load_checkpoint, adapter().targets.load_other_checkpoint):
 
-        @wrapper_of(module, "load_checkpoint")
+        @target.wrapper()
         def load_unless_healed(original: Original, *arguments: object, **options: object) -> object:
             """Load nothing in a replacement, unless it needs frozen weights that no heal brings."""
             if rank.awaits_heal and not rank.loads_frozen_weights:
                 return 0, 0
             return original(*arguments, **options)
 
-    @wrapper_of(model, "save_checkpoint")
+    @adapter().targets.save_checkpoint.wrapper()
     def save_unless_complete(original: Original, *arguments: object, **options: object) -> None:
         """Never overwrite a checkpoint that another cell has completed."""
         if not rank.keeps_checkpoint:
             original(*arguments, **options)
 
 
-def log_once(rank: FrameworkRank, trackers: ModuleType) -> None:
+def _log_once(rank: FrameworkRank) -> None:
     """Let only the first cell log to the trackers, and nothing for the steps that an earlier attempt has committed."""
     # All cells join the W&B run at the same time. If two chose the same folder, one would save nothing of an offline
     # run.
     os.environ["WANDB_X_SYNC_DIR_SUFFIX"] = secrets.token_hex(4)
-    rank.tracker = RankTracker(trackers.log)
+    rank.tracker = RankTracker(adapter().targets.log.get())
 
-    @wrapper_of(trackers, "log")
+    @adapter().targets.log.wrapper()
     def log_over_cells(original: Original, args: Namespace, metrics: dict[str, float], step_key: str) -> None:
         """Log each step once, from the first cell."""
         if rank.skipped:

@@ -9,7 +9,6 @@ function that a hook has replaced, or any other use of the logits in the loss.
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import os
 import sys
@@ -25,11 +24,11 @@ from torch import Tensor
 
 from megatron_rollout.patches import Original, patched, require, wrapper_of
 from megatron_rollout.patches.checked import names_used_by
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if
-from trainer_hooks.frameworks.options.rules import LOW_MEMORY
-from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments, unscaled, users_of_logprobs
-from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
 
 _SOFTMAX = "calculate_log_probs_and_entropy"
@@ -42,22 +41,19 @@ _PRODUCTS = (Tensor.mul, Tensor.__mul__, Tensor.__rmul__)
 
 def install(args: Namespace) -> None:
     """Apply --low-memory-logprobs in this process once the framework has built a policy. A critic has no logits to save."""
-    framework = Settings(args).framework
-    model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
-    actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
 
-    @wrapper_of(model, "setup_model_and_optimizer", params=("args", "role"))
+    @adapter().targets.setup_model.wrapper()
     def setup_without_copies(original: Original, args: Namespace, role: str = "actor", **options: object) -> Any:
         """Keep the policy's logits in its own dtype."""
         built = original(args, role, **options)
         if role == "actor":
-            raise_if(low_memory_problems(framework, args), LOW_MEMORY)  # A role can have options of its own.
+            raise_if(rule_problems(args, LOW_MEMORY), LOW_MEMORY)  # A role can have options of its own.
             args.recompute_loss_function = False  # The loss no longer saves anything large.
             require(Float16Module, "forward", params=("fp32_output",), reason="Leave out the logits' float32 copy.")
             for module in (module for chunk in built[0] for module in chunk.modules()):
                 if isinstance(module, Float16Module):
                     module.register_forward_pre_hook(_without_cast, with_kwargs=True)
-            Scores(actor).install(actor, model)
+            Scores().install()
         return built
 
 
@@ -72,19 +68,19 @@ class Scores:
         RuntimeError: A hook has replaced one of the framework's functions between the logits and the logprobs.
     """
 
-    def __init__(self, actor: ModuleType) -> None:
-        framework = actor.__name__.partition(".")[0]
-        self._source_folders = tuple(os.path.join(folder, "") for folder in sys.modules[framework].__path__)
-        for module in users_of_logprobs(framework):
+    def __init__(self) -> None:
+        package = sys.modules[adapter().package]
+        self._source_folders = tuple(os.path.join(folder, "") for folder in package.__path__)
+        for module in users_of_logprobs():
             self._refuse_replaced(vars(module), "get_log_probs_and_entropy")
-        self._responses = Responses(actor)
+        self._responses = Responses()
         self._check_softmax()
 
-    def install(self, actor: ModuleType, model: ModuleType) -> None:
+    def install(self) -> None:
         for module in self._responses.users:
             wrapper_of(module, "get_log_probs_and_entropy")(self.select)
-        wrapper_of(actor, "get_log_probs_and_entropy")(self._select_and_free)
-        wrapper_of(model, "loss_function", params=("args", "batch", "logits"))(self._loss_of_scores)
+        adapter().targets.get_log_probs.wrapper()(self._select_and_free)
+        adapter().targets.loss_function.wrapper()(self._loss_of_scores)
 
     def _check_softmax(self) -> None:
         """Raise RuntimeError if a hook has replaced the function that slices the logits, or one that the scores bypass."""
@@ -116,7 +112,7 @@ class Scores:
         targets = flat.new_zeros(len(flat), dtype=torch.long)
         targets[torch.cat(rows)] = torch.cat(tokens).long()
         group = mpu.get_tensor_model_parallel_group()
-        scores = token_logprobs_and_entropy(flat, targets, temperature=args.rollout_temperature, group=group)
+        scores = token_logprobs_and_entropy(flat, targets, temperature=view(args).rollout_temperature, group=group)
         return torch.stack(scores, 1).view(*logits.shape[:2], 2)
 
     def select(self, original: Original, logits: Tensor, *, args: Namespace, **options: Any) -> Any:
@@ -154,7 +150,7 @@ class Scores:
 def _request(args: Namespace, batch: Mapping[str, Any]) -> tuple[object, ...]:
     """Return a key of everything besides the logits that the logprobs depend on: the temperature, lengths and tokens."""
     lengths = (tuple(batch.get(name) or ()) for name in ("total_lengths", "response_lengths", "max_seq_lens"))
-    return args.rollout_temperature, *lengths, *map(id, batch["unconcat_tokens"])
+    return view(args).rollout_temperature, *lengths, *map(id, batch["unconcat_tokens"])
 
 
 def _columns(

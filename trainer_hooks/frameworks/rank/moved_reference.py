@@ -18,7 +18,7 @@ from torch.nn import Module
 from megatron_rollout.runtime.directories import replacing
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.record import weights_part
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 logger = logging.getLogger(__name__)
 
@@ -27,15 +27,15 @@ type _Backups = Mapping[str, Mapping[str, Any]]
 
 def has_moved(args: Namespace, rollout: int | None) -> bool:
     """Return whether the reference model has been updated by the end of `rollout`. A LoRA checkpoint holds it anyway."""
-    interval = option(args, "ref_update_interval")
-    return bool(interval) and rollout is not None and rollout + 1 >= interval and not option(args, "lora_rank")
+    interval = view(args).ref_update_interval
+    return bool(interval) and rollout is not None and rollout + 1 >= interval and not view(args).lora_rank
 
 
 def save_reference(args: Namespace, rollout: int, chunks: Sequence[Module], backups: _Backups) -> None:
     """Write the moved reference model before the checkpoint of `rollout` is saved. Collective over the cell."""
     if "ref" not in backups or _equals_actor(args, rollout):
         return
-    file = _file(args.save, rollout, chunks)
+    file = _file(view(args).save, rollout, chunks)
     names = [""] * dist.get_world_size()
     dist.all_gather_object(names, file.name)
     if names.index(file.name) == dist.get_rank():  # Data-parallel ranks hold the same part.
@@ -48,7 +48,7 @@ def saved_reference(args: Namespace, rollout: int, chunks: Sequence[Module], bac
     """Return this rank's part of the reference model at the loaded checkpoint of `rollout`, or {} if it is unknown."""
     if _equals_actor(args, rollout):
         return backups["actor"]
-    if (file := _file(args.load, rollout, chunks)).exists():
+    if (file := _file(view(args).load, rollout, chunks)).exists():
         return dict(torch.load(file, map_location="cpu", weights_only=True, mmap=True))
     logger.warning(
         "The reference model reverts to --ref-load until its next update, because the checkpoint holds none for this "
@@ -58,7 +58,7 @@ def saved_reference(args: Namespace, rollout: int, chunks: Sequence[Module], bac
 
 
 def _equals_actor(args: Namespace, rollout: int) -> bool:
-    return bool((rollout + 1) % args.ref_update_interval == 0)
+    return bool((rollout + 1) % view(args).ref_update_interval == 0)
 
 
 def _file(directory: str, rollout: int, chunks: Sequence[Module]) -> Path:

@@ -1,16 +1,14 @@
-"""`--true-on-policy` in a train actor of slime or Miles: exact layers, exact logprobs, and their largest difference.
+"""`--true-on-policy` in a train actor: exact layers, exact logprobs, and their largest difference.
 
-Both frameworks call `patch_actor` through `--custom-megatron-init-path`, before they build the model.
+The framework calls `patch_actor` through `--custom-megatron-init-path`, before it builds the model.
 """
 
 from __future__ import annotations
 
-import importlib
 import logging
 import warnings
 from argparse import Namespace
 from collections.abc import Mapping
-from types import ModuleType
 from typing import Any
 
 import torch
@@ -26,10 +24,12 @@ from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.runtime.device import device
 from megatron_rollout.types import GREEDY_BELOW
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rank.low_memory import SealedLogits
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments
-from trainer_hooks.frameworks.settings import Settings, load_function, option
+from trainer_hooks.frameworks.settings import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -45,26 +45,9 @@ _UNKNOWN_SOFTMAX = (
 
 def patch_actor(args: Namespace) -> None:
     """Patch the framework in this train actor's process for --true-on-policy."""
-    _patch_setup(Settings(args).framework)
-
-
-def install(args: Namespace) -> None:
-    """Call `patch_actor`, after running the script's own `--custom-megatron-init-path`."""
-    if path := Settings(args).given_megatron_init_path:
-        load_function(path)(args)
-    patch_actor(args)
-
-
-def try_patches(framework: str) -> None:
-    """Apply the patches without a model, for `doctor`. Raises if one does not fit the framework."""
-    _Logprobs(framework, vocab_size=0).install(_patch_setup(framework))
-
-
-def _patch_setup(framework: str) -> ModuleType:
-    model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
     keep_router_biases_in_float32()
 
-    @wrapper_of(model, "setup_model_and_optimizer", params=("args", "role"))
+    @adapter().targets.setup_model.wrapper()
     def setup_exact_model(original: Original, args: Namespace, role: str = "actor", **options: object) -> Any:
         """Make the policy exact."""
         from megatron_rollout.model.exact.probe import fingerprint
@@ -72,22 +55,20 @@ def _patch_setup(framework: str) -> ModuleType:
 
         built = original(args, role, **options)
         if role == "actor":
-            architecture = read_architecture(args.hf_checkpoint)
+            architecture = read_architecture(view(args).hf_checkpoint)
             # Only a KL term and the frameworks' own checks compare the reference model with the policy.
-            is_compared = bool(args.kl_coef or args.kl_loss_coef or args.ci_test)
-            logprobs = _Logprobs(framework, architecture.vocab_size, exact_reference=is_compared)
+            is_compared = bool(view(args).kl_coef or view(args).kl_loss_coef or view(args).ci_test)
+            logprobs = _Logprobs(architecture.vocab_size, exact_reference=is_compared)
             chunks, optimizer = unwrap_model(built[0]), built[1]
             for chunk in chunks:
                 use_checkpoint_rope(chunk, architecture)
                 make_exact(chunk, architecture, is_on=lambda: logprobs.is_on)
             if optimizer is not None:
                 keep_replicas_equal(optimizer, chunks, mpu.get_tensor_model_parallel_group())
-            ours = fingerprint(architecture, args.params_dtype, tp=mpu.get_tensor_model_parallel_world_size())
+            ours = fingerprint(architecture, view(args).params_dtype, tp=mpu.get_tensor_model_parallel_world_size())
             compare_in_job(f"trainer rank {dist.get_rank()}", ours)
-            logprobs.install(model)
+            logprobs.install()
         return built
-
-    return model
 
 
 class _Logprobs:
@@ -96,9 +77,8 @@ class _Logprobs:
     `is_on` says whether the current forward pass is exact.
     """
 
-    def __init__(self, framework: str, vocab_size: int, *, exact_reference: bool = True) -> None:
-        self._actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
-        self._responses = Responses(self._actor)
+    def __init__(self, vocab_size: int, *, exact_reference: bool = True) -> None:
+        self._responses = Responses()
         self._exact_reference = exact_reference
         self._vocab_size = vocab_size
         self.is_on = True
@@ -106,12 +86,12 @@ class _Logprobs:
         self._differences: list[Tensor] = []
         self._has_old_logprobs = False
 
-    def install(self, model: ModuleType) -> None:
+    def install(self) -> None:
         for module in self._responses.users:
             wrapper_of(module, "get_log_probs_and_entropy")(self._compute)
-        wrapper_of(model, "loss_function")(self._loss)
-        wrapper_of(model, "train_one_step")(self._step)
-        wrapper_of(self._actor, "forward_only")(self._forward_only)
+        adapter().targets.loss_function.wrapper()(self._loss)
+        adapter().targets.train_one_step.wrapper()(self._step)
+        adapter().targets.forward_only.wrapper()(self._forward_only)
 
     def _forward_only(self, ordinary: Original, *arguments: object, **options: object) -> Any:
         """Leave the reference model its own kernels."""
@@ -203,9 +183,10 @@ def _are_current(args: Namespace, rollout_id: int) -> bool:
     In any script, that holds until a fresh run has changed the policy, unless the samples are recorded.
     """
     settings = Settings(args)
-    critic_only = option(args, "use_critic") and option(args, "num_critic_only_steps")
-    first_trained = max(option(args, "start_rollout_id") or 0, critic_only or 0)
-    is_recorded = option(args, "load_debug_rollout_data")
+    options = view(args)
+    critic_only = options.use_critic and options.num_critic_only_steps
+    first_trained = max(options.start_rollout_id or 0, critic_only or 0)
+    is_recorded = options.load_debug_rollout_data
     return settings.samples_are_current or (rollout_id == first_trained and not (settings.resumes_run or is_recorded))
 
 

@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import inspect
 import re
 from argparse import Namespace
 from typing import Any
 
-from megatron_rollout.patches import Original, PatchError, wrapper_of
-from trainer_hooks.frameworks.options.rules import LOW_MEMORY
-from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems
-from trainer_hooks.frameworks.settings import Settings
+from megatron_rollout.patches import Original, PatchError
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 
 _OUT_OF_MEMORY = re.compile("out of memory|can't allocate memory|_ALLOC_FAILED")
 
 
 def install(args: Namespace) -> None:
     """Make out-of-memory errors in the framework's forward and backward passes include advice, in this process."""
-    actor = importlib.import_module(f"{Settings(args).framework}.backends.megatron_utils.actor")
 
     def explain_lack_of_memory(original: Original, *arguments: object, **options: object) -> Any:
         """Name the longest sample and the limit of tokens in an out-of-memory error."""
@@ -34,21 +32,22 @@ def install(args: Namespace) -> None:
                 error.args = (f"{first} {_advice(args, longest, is_policy)}{newline}{rest}",)
             raise
 
-    with contextlib.suppress(PatchError):  # A release that has renamed these trains without the advice.
-        for name in ("forward_only", "train"):
-            wrapper_of(actor, name, params=("model", "data_iterator"))(explain_lack_of_memory)
+    with contextlib.suppress(PatchError):  # A fork that has renamed these trains without the advice.
+        for target in (adapter().targets.forward_only, adapter().targets.train):
+            target.wrapper()(explain_lack_of_memory)
 
 
 def _advice(args: Namespace, longest: int, is_policy: bool) -> str:
-    if args.use_dynamic_batch_size:
-        limit = f"--max-tokens-per-gpu {args.max_tokens_per_gpu}"
-        fills_micro_batch = longest >= args.max_tokens_per_gpu * args.context_parallel_size
+    options = view(args)
+    if options.use_dynamic_batch_size:
+        limit = f"--max-tokens-per-gpu {options.max_tokens_per_gpu}"
+        fills_micro_batch = longest >= options.max_tokens_per_gpu * options.context_parallel_size
     else:
-        limit = f"--micro-batch-size {args.micro_batch_size}"
-        fills_micro_batch = args.micro_batch_size == 1
+        limit = f"--micro-batch-size {options.micro_batch_size}"
+        fills_micro_batch = options.micro_batch_size == 1
     remedy = "Lower that limit"
     if fills_micro_batch:
         remedy = "A sample is not split among micro-batches, so shorten the samples or raise --context-parallel-size"
-    if is_policy and not args.low_memory_logprobs and not low_memory_problems(Settings(args).framework, args):
+    if is_policy and not args.low_memory_logprobs and not rule_problems(args, LOW_MEMORY):
         remedy += f", or add {LOW_MEMORY}"
     return f"This rank's longest sample has {longest} tokens, with {limit}. {remedy}."

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.adapter import adapter
 
 
 class Padding:
@@ -52,11 +53,8 @@ class Padding:
         chunk.register_forward_hook(after_forward)
 
 
-def allow_masked_samples(advantages: str) -> None:
-    """Make the MTP loss and REINFORCE++'s returns accept fully masked samples.
-
-    `advantages` is the name of the framework's module that computes those returns.
-    """
+def allow_masked_samples() -> None:
+    """Make the MTP loss and REINFORCE++'s returns accept fully masked samples."""
     gpt = importlib.import_module("megatron.core.models.gpt.gpt_model")
     if hasattr(gpt, "roll_tensor"):  # Later releases compute the loss elsewhere, and do not divide by zero.
 
@@ -66,7 +64,7 @@ def allow_masked_samples(advantages: str) -> None:
             rolled, tokens = original(*arguments, **options)
             return rolled, tokens.clamp(min=1)
 
-    @wrapper_of(advantages, "get_reinforce_plus_plus_returns", params=("loss_masks",))
+    @adapter().targets.reinforce_returns.wrapper()
     def returns_of_all(original: Original, *arguments: object, **options: object) -> object:
         """Accept a fully masked sample, whose returns the loss ignores."""
         bound = inspect.signature(original).bind(*arguments, **options).arguments

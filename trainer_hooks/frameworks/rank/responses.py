@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from megatron_rollout.patches import require
+from trainer_hooks.frameworks.adapter import adapter
 
 #: The arguments of `get_log_probs_and_entropy` that leave its softmax as it is.
 _KNOWN_ARGUMENTS = (
@@ -23,31 +23,21 @@ _KNOWN_ARGUMENTS = (
 
 
 class Responses:
-    """The code of slime or Miles that turns a micro-batch's logits into the logprobs of its responses.
-
-    It is found from `actor`, which is the train actor's module or any other that has `get_log_probs_and_entropy`.
+    """The framework's code that turns a micro-batch's logits into the logprobs of its responses.
 
     Attributes:
         home: The module that defines `get_log_probs_and_entropy`.
         users: All modules that have this function, which several have imported by name.
     """
 
-    def __init__(self, actor: ModuleType) -> None:
-        framework = actor.__name__.partition(".")[0]
-        imported = require(
-            actor,
-            "get_log_probs_and_entropy",
-            reason="Compute the logprobs in another way.",
-            params=("logits", "args", "unconcat_tokens", "total_lengths", "response_lengths"),
-        )
-        function = inspect.unwrap(imported)
+    def __init__(self) -> None:
+        targets = adapter().targets
+        function = inspect.unwrap(targets.get_log_probs.get())
         self.home = sys.modules[function.__module__]
         self.users = [
-            module
-            for module in users_of_logprobs(framework)
-            if inspect.unwrap(module.get_log_probs_and_entropy) is function
+            module for module in users_of_logprobs() if inspect.unwrap(module.get_log_probs_and_entropy) is function
         ]
-        self._select = require(self.home, "get_responses", reason="Let the framework find the rows of the responses.")
+        self._select = targets.get_responses.get()
 
     def rows(
         self, logits: Tensor, args: Namespace, batch: Mapping[str, Any], labels: Sequence[Tensor]
@@ -65,12 +55,12 @@ class Responses:
         return [(rows[:, 0].long(), predicted[: len(rows)]) for rows, predicted in pairs]
 
 
-def users_of_logprobs(framework: str) -> list[ModuleType]:
+def users_of_logprobs() -> list[ModuleType]:
     """Return the framework's imported modules that have a `get_log_probs_and_entropy`."""
     return [
         module
         for path, module in list(sys.modules.items())
-        if path.partition(".")[0] == framework and "get_log_probs_and_entropy" in vars(module)
+        if path.partition(".")[0] == adapter().package and "get_log_probs_and_entropy" in vars(module)
     ]
 
 

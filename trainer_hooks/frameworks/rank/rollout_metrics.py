@@ -10,27 +10,27 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from itertools import compress
 from numbers import Real
-from types import ModuleType
 from typing import Any
 
 import torch
 from megatron.core import parallel_state as mpu
 
-from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.patches import Original
 from megatron_rollout.sharding.split import BATCH_WIDE
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.cell_data import Metric
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 
 class RolloutMetrics:
-    """Corrects one rank's part of the metrics that `module.log_rollout_data` is logging."""
+    """Corrects one rank's part of the metrics that the framework's `log_rollout_data` is logging."""
 
-    def __init__(self, rank: FrameworkRank, module: ModuleType) -> None:
+    def __init__(self, rank: FrameworkRank) -> None:
         self._rank = rank
         self._columns: Batch = {}
 
-        @wrapper_of(module, "log_rollout_data", params=("rollout_id", "args", "rollout_data"))
+        @adapter().targets.log_rollout_data.wrapper()
         def log_with_columns(
             original: Original, rollout_id: int, args: Namespace, rollout_data: Batch, *rest: object, **options: object
         ) -> Any:

@@ -37,10 +37,10 @@ from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.moved_reference import has_moved, save_reference, saved_reference
 from trainer_hooks.frameworks.rank.offloading import Offloading
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ class StatefulRank(CellRank):
 
     def restore_reference(self) -> None:
         """Give the reference model the updates that it had got at the loaded checkpoint."""
-        if self.role != "actor" or not option(self.args, "ref_update_interval"):
+        if self.role != "actor" or not view(self.args).ref_update_interval:
             return
         rollout = loaded_rollout(self.args)
         if rollout is not None and has_moved(self.args, rollout) and "ref" in self.weights_backuper.backup_tags:
@@ -174,7 +174,7 @@ class StatefulRank(CellRank):
             return self._finalize(blocking=True)
 
     def _finalize(self, *, blocking: bool) -> SaveReport:
-        failure = finalize_write(blocking=blocking) if option(self.args, "async_save") else ""
+        failure = finalize_write(blocking=blocking) if view(self.args).async_save else ""
         return SaveReport(self._completed(), failure)
 
     def _completed(self) -> frozenset[int]:
@@ -182,7 +182,7 @@ class StatefulRank(CellRank):
 
         Only rank 0 reports it, because rank 0 writes the checkpoint's last file.
         """
-        if self._writes is None or dist.get_rank() != 0 or not is_complete(self.args.save or "", self._writes):
+        if self._writes is None or dist.get_rank() != 0 or not is_complete(view(self.args).save or "", self._writes):
             return frozenset()
         return frozenset({self._writes})
 
@@ -242,7 +242,7 @@ class StatefulRank(CellRank):
             if self.role == "actor":
                 self._switch_model("actor")  # The framework restores this backup in every rollout.
 
-        if self.args.num_rollout == 0:  # An evaluation trains nothing, so it does not depend on heals.
+        if view(self.args).num_rollout == 0:  # An evaluation trains nothing, so it does not depend on heals.
             return
         with self._onloaded("check"):
             try:
@@ -315,7 +315,7 @@ class StatefulRank(CellRank):
 
     def memory_use(self) -> RankMemory:
         """Estimate the memory that this rank's training state needs."""
-        return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=self.args.offload_train)
+        return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=view(self.args).offload_train)
 
 
 @contextlib.contextmanager

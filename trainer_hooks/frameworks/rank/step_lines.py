@@ -12,7 +12,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.adapter import adapter
 
 STEPS_FOLDER = "steps"
 
@@ -34,4 +34,4 @@ class _StepLines(logging.Handler):
 
 def install(args: Namespace) -> None:
     """Copy the lines that this train actor logs for its optimizer steps."""
-    logging.getLogger(Settings(args).framework).addHandler(_StepLines(Path(args.scratch_dir, STEPS_FOLDER)))
+    logging.getLogger(adapter().package).addHandler(_StepLines(Path(args.scratch_dir, STEPS_FOLDER)))

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from statistics import fmean
 
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.phases import TRAINER_TIMES
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import LogMetrics
 
 logger = logging.getLogger(__name__)
@@ -44,8 +44,9 @@ class RankTracker:
         if rollout_id != self._rollout_id:
             return {}
         step = rollout_id
-        if option(args, "wandb_always_use_train_step"):
-            step = rollout_id * args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
+        options = view(args)
+        if options.wandb_always_use_train_step:
+            step = rollout_id * options.rollout_batch_size * options.n_samples_per_prompt // options.global_batch_size
         if health:
             try:
                 self._log(args, {**health, "rollout/step": step}, "rollout/step")

@@ -1,7 +1,7 @@
-"""A trainer cell's rank that wraps the `MegatronTrainRayActor` of slime or Miles.
+"""A trainer cell's rank that wraps the `MegatronTrainRayActor` of the framework.
 
-`cell_actor` mixes `FrameworkRank` into the framework's class. The patches in `hooks.py`, `slime/actor.py` and
-`miles/actor.py` then extend the framework's gradient, metric and whitening reductions across cells.
+`cell_actor` mixes `FrameworkRank` into the framework's class. The patches in `hooks.py` and in the adapter's
+`actor.py` then extend the framework's gradient, metric and whitening reductions across cells.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle, model_skip_obstacles
 from trainer_hooks.frameworks.phases import PHASES
@@ -173,7 +174,7 @@ class FrameworkRank(StatefulRank):
 
     def _get_rollout_data(self, *arguments: object) -> Batch:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
-        self.rows = data.get("partition", self.rows)  # slime v0.3.1 removes it, after `read_shards` has noted it.
+        self.rows = data.get("partition", self.rows)  # Otherwise the adapter has noted it.
         return without_filler_reward(data)
 
     def parallel_config(self) -> dict[str, int]:
@@ -202,7 +203,7 @@ class FrameworkRank(StatefulRank):
     def _resuming(self, rollout_id: int) -> Iterator[None]:
         """Wrap a rollout's training, so that a retry continues after its committed steps without resetting the optimizer."""
         self._resumes_rollout = self.applied is not None and self.applied[0] == rollout_id
-        resets = self.args.reset_optimizer_states
+        resets = view(self.args).reset_optimizer_states
         self.args.reset_optimizer_states = resets and not self._resumes_rollout
         try:
             with self._first_policy() if self._resumes_rollout and self.role == "actor" else contextlib.nullcontext():
@@ -214,26 +215,32 @@ class FrameworkRank(StatefulRank):
         finally:
             self.args.reset_optimizer_states = resets
 
+    def new_backups(self, weights: Callable[[], object]) -> Any:
+        """Return the framework's store of named copies of `weights()`."""
+        raise NotImplementedError
+
+    def old_policy(self) -> contextlib.AbstractContextManager[Any]:
+        """Return a context in which the framework computes old logprobs with the weights of the backup "old_actor"."""
+        raise NotImplementedError
+
     @contextlib.contextmanager
     def _first_policy(self) -> Iterator[None]:
-        """Within the block, compute old logprobs with the weights from the start of the rollout, using --keep-old-actor."""
+        """Within the block, compute old logprobs with the weights from the start of the rollout."""
         backups = self.weights_backuper
-        kept = self.args.keep_old_actor
+        kept = view(self.args).keep_old_actor  # The framework then has that backup already.
         if not kept:
-            backups.backup("old_actor")
-            backups.copy(src_tag="actor", dst_tag="old_actor")
+            backups._backups["old_actor"] = backups._backups.pop("actor")
         backups.backup("actor")
-        self.args.keep_old_actor = True
         try:
-            yield
+            with self.old_policy():
+                yield
         except BaseException:
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
             if not kept:  # The next attempt needs the old policy too.
-                backups.copy(src_tag="old_actor", dst_tag="actor")
+                backups._backups["actor"] = backups._backups["old_actor"]
             raise
         finally:
-            self.args.keep_old_actor = kept
             if not kept:
                 backups._backups.pop("old_actor")
 
@@ -324,7 +331,7 @@ class FrameworkRank(StatefulRank):
         """Run `finalize_model_grads`, all-reduce across cells, and vote. Raise Discarded if the vote fails."""
         if num_tokens is not None:  # --calculate-per-token-loss divides by the token count of all cells.
             self.sum_over_cells([num_tokens])
-        if not self.args.fp16:  # With loss scaling, overflows are expected.
+        if not view(self.args).fp16:  # With loss scaling, overflows are expected.
             buffers = [buffer for chunk in model for buffer in (*chunk.buffers, *chunk.expert_parallel_buffers)]
             self.check_own_gradients(buffer.grad_data for buffer in buffers)
         finalize(model, num_tokens, **options)
@@ -354,7 +361,7 @@ class FrameworkRank(StatefulRank):
         if skipped := self.skipped_samples:
             means, *rest = answer
             answer = means_of_trained(means, skipped.trained_shares[step[1]]), *rest
-        if self.args.enable_mtp_training and mpu.is_pipeline_last_stage(ignore_virtual=True):
+        if view(self.args).enable_mtp_training and mpu.is_pipeline_last_stage(ignore_virtual=True):
             sums = self._mtp_sums()
             self.add_metrics(sums)
             sums[0] *= self.part / self.num_cells  # The framework divides them by this cell's micro-batches.
@@ -366,14 +373,16 @@ class FrameworkRank(StatefulRank):
         """Advance the data iterators past a skipped step."""
         for iterator in iterators:
             iterator.offset += num_microbatches
-        if self.args.enable_mtp_training:  # The frameworks log the MTP loss even if this process has taken no step.
+        if view(
+            self.args
+        ).enable_mtp_training:  # The frameworks log the MTP loss even if this process has taken no step.
             self._mtp_sums()
 
     def _mtp_sums(self) -> list[torch.Tensor]:
         """Return the sums in Megatron's tracker of MTP metrics. If the tracker is empty, fill it with zeros first."""
         if not (tracker := MTPLossLoggingHelper.tracker):
             for name in _MTP_SUMS:
-                tracker[name] = torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())
+                tracker[name] = torch.zeros(view(self.args).mtp_num_layers, device=torch.cuda.current_device())
         return [tracker[name] for name in _MTP_SUMS]
 
 

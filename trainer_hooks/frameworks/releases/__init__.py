@@ -1,4 +1,4 @@
-"""What the installed slime or Miles can run. These modules read the framework's source, and import none of it.
+"""What the installed framework can run, and whether we have read its training step.
 
-Start with `needs.py`, which says what each feature needs. The launcher and `doctor` ask `installed.py` about it.
+The launcher and `doctor` ask `installed.py`.
 """

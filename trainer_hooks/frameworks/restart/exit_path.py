@@ -17,13 +17,13 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.growth import MoreGpus
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
 from trainer_hooks.frameworks.restart.relaunch import grow, restart
 from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.stop import STOPPED
 from trainer_hooks.stop.ending import Ending, log_ending
 from trainer_hooks.stop.listener import listener
@@ -61,7 +61,7 @@ def end_launch(args: Namespace, error: BaseException | None, *, is_command: bool
     listener.begin_exit()
     start_clock.stop()
     if error is None or (isinstance(error, SystemExit) and not error.code):
-        if live_groups and all(group.next_rollout < group.args.num_rollout for group in live_groups.values()):
+        if live_groups and all(group.next_rollout < view(group.args).num_rollout for group in live_groups.values()):
             _log(args, Ending("stopped", "its own script"))
         return
     failure = error
@@ -110,10 +110,10 @@ def _log(args: Namespace, ending: Ending) -> None:
 
 def _note_full_disk(args: Namespace, error: BaseException) -> None:
     """Add a note to `error` if the disk of a --save directory is full, because torch reports only a stream error."""
-    directories = [option(role_args, "save") for role_args in (args, *options_by_role(args).values())]
+    directories = [view(role_args).save for role_args in (args, *options_by_role(args).values())]
     if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
         elsewhere, more = "pass a --save on", f" with --output-dir {args.output_dir}"
-        if option(args, "run_dir"):
+        if view(args).run_dir:
             elsewhere, more = "move --run-dir to", ""
         error.add_note(
             f"error: The disk of --save {full} is full. Free space there, or {elsewhere} another disk. The same "

@@ -17,12 +17,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.patches import Original, require, wrapper_of
+from megatron_rollout.patches import Original, require
 from megatron_rollout.runtime.ray_utils import ray
 from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.supervision.hardware import live_nodes
 from trainer_hooks.events.ledger import MEMORY_S, Ledger
 from trainer_hooks.events.log import Event
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
 
 logger = logging.getLogger(__name__)
@@ -149,12 +150,12 @@ def suspects_of(args: Namespace) -> list[str]:
     return failed_nodes(readable_events([*earlier_logs(log), log]), time.time())
 
 
-def avoid_failed_nodes(framework: str, args: Namespace) -> None:
+def avoid_failed_nodes(args: Namespace) -> None:
     """If the run in --output-dir has had failures, make the framework reserve its GPUs on other nodes."""
     if not (suspects := suspects_of(args)):
         return
 
-    @wrapper_of(f"{framework}.ray.placement_group", "placement_group")
+    @adapter().targets.placement_group.wrapper()
     def placement_group(original: Original, bundles: Sequence[Mapping[str, float]], **options: object) -> Any:
         """Restart on other nodes than those that have failed."""
         ray.get_runtime_context()  # This connects to Ray, as the original would.

@@ -15,8 +15,8 @@ from trainer_hooks.frameworks.driver.live_groups import (
     last_trained,
     live_groups,
 )
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart.losses import loses_trainers
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.stop.ending import CANCELLED
 from trainer_hooks.stop.listener import listener
 
@@ -54,7 +54,7 @@ def _is_saved(rollout: int) -> bool:
 
 
 def _save(actor: SavingCells, rollout: int, error: BaseException) -> None:
-    if not option(actor.args, "save"):
+    if not view(actor.args).save:
         raise CannotSave("it has no --save")
     if loses_trainers(error):
         raise CannotSave("no trainer cell has sound weights any more")
@@ -90,7 +90,7 @@ def _prepare(actor: SavingCells, groups: list[SavingCells]) -> None:
     """Free the GPUs for the cells' last save, and raise CannotSave if that fails or their weights are not finite."""
     if not actor.take_gpus_from_servers():
         raise CannotSave("the colocated servers outlive their rollout manager, and keep the GPUs' memory")
-    if len(groups) > 1 and option(actor.args, "offload_train"):  # The roles take turns on the same GPUs.
+    if len(groups) > 1 and view(actor.args).offload_train:  # The roles take turns on the same GPUs.
         for group in groups:
             group.offload()
     for group in groups:

@@ -8,7 +8,9 @@ import sys
 from argparse import Namespace
 from typing import Any, NoReturn
 
-from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.patches import Original
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart.exit_path import end_launch
 from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes
 from trainer_hooks.frameworks.restart.relaunch import leave
@@ -16,7 +18,6 @@ from trainer_hooks.frameworks.restart.resize import fit_to_cluster
 from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.restart.wandb_outage import outlast_wandb_outages
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import option
 
 #: The options of this process's run with trainer cells, once the script has parsed them.
 _cell_runs: list[Namespace] = []
@@ -25,11 +26,11 @@ _cell_runs: list[Namespace] = []
 def watch_launch(args: Namespace) -> None:
     """Make `handle_failure` restart this run. Call this before a resume changes the load options in `args`."""
     _cell_runs.append(copy.copy(args))
-    if option(args, "use_wandb"):
+    if view(args).use_wandb:
         outlast_wandb_outages(args)
 
 
-def choose_gpus(framework: str, args: Namespace, *, resumes: bool, is_command: bool) -> None:
+def choose_gpus(args: Namespace, *, resumes: bool, is_command: bool) -> None:
     """Fit a resumed or restarted run to the free GPUs, keep it off the nodes on which it has failed, and time its start.
 
     Args:
@@ -38,13 +39,13 @@ def choose_gpus(framework: str, args: Namespace, *, resumes: bool, is_command: b
     """
     if is_command and (resumes or RestartState.current().is_restart):
         fit_to_cluster(args)
-    avoid_failed_nodes(framework, args)
+    avoid_failed_nodes(args)
     if is_command:
-        _time_start(framework, args.cell_start_timeout)
+        _time_start(args.cell_start_timeout)
 
 
-def _time_start(framework: str, timeout_s: float) -> None:
-    @wrapper_of(f"{framework}.ray.placement_group", "placement_group")
+def _time_start(timeout_s: float) -> None:
+    @adapter().targets.placement_group.wrapper()
     def placement_group(original: Original, *given: object, **named: object) -> Any:
         """Time the start of a launch from the moment that it has its GPUs."""
         group = original(*given, **named)

@@ -8,9 +8,9 @@ from pathlib import Path
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart.policy import Progress
 from trainer_hooks.frameworks.restart_state import options_digest
-from trainer_hooks.frameworks.settings import option
 
 
 def progress_of(args: Namespace) -> Progress:
@@ -30,5 +30,6 @@ def progress_of(args: Namespace) -> Progress:
 
 def _may_start_over(args: Namespace, history: History) -> bool:
     """Return whether a run without a checkpoint starts over. One that never saves would lose everything at each failure."""
-    saves = option(args, "save") and (option(args, "save_interval") or option(args, "recovery_save_interval"))
+    options = view(args)
+    saves = options.save and (options.save_interval or options.recovery_save_interval)
     return bool(saves) and history.began_with_weights and history.is_unsaved(args)

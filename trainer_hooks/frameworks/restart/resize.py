@@ -16,7 +16,8 @@ from fractions import Fraction
 from megatron_rollout.runtime.placement import connected_ray
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.driver.growth import GpuRequest
-from trainer_hooks.frameworks.settings import Settings, option, roles
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings, roles
 
 logger = logging.getLogger(__name__)
 
@@ -37,27 +38,28 @@ def sizes(args: Namespace) -> list[Size]:
     full size.
     """
     all_cells = args.num_trainer_cells
-    all_rollout = args.rollout_num_gpus or 0
-    cell_gpus = args.actor_num_nodes * args.actor_num_gpus_per_node // all_cells
-    has_engines = not (args.debug_train_only or args.rollout_external)
+    options = view(args)
+    all_rollout = options.rollout_num_gpus or 0
+    cell_gpus = options.actor_num_nodes * options.actor_num_gpus_per_node // all_cells
+    has_engines = not (options.debug_train_only or options.rollout_external)
     # These options give each group of engines a fixed number of GPUs.
-    fixed = any(option(args, name) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))
-    engine_gpus = args.rollout_num_gpus_per_engine
+    fixed = any(options[name] for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))
+    engine_gpus = options.rollout_num_gpus_per_engine
     rollouts = range(all_rollout, 0, -engine_gpus) if has_engines and not fixed else [all_rollout]
-    node_gpus = option(args, "num_gpus_per_node") or 8
+    node_gpus = options.num_gpus_per_node or 8
 
     def generating(rollout: int) -> int:
-        return rollout + (option(args, "eval_num_gpus") or 0) if has_engines else 0
+        return rollout + (view(args).eval_num_gpus or 0) if has_engines else 0
 
     def size_of(cells: int, rollout: int) -> Size:
         sides = cells * cell_gpus, generating(rollout)
-        return Size(cells, rollout, max(sides) if args.colocate else sum(sides))
+        return Size(cells, rollout, max(sides) if view(args).colocate else sum(sides))
 
     def can_start(size: Size) -> bool:
         # Colocated engines leave together with the cell whose GPUs they share.
-        if args.colocate and size.gpus > size.cells * cell_gpus and all_rollout <= all_cells * cell_gpus:
+        if view(args).colocate and size.gpus > size.cells * cell_gpus and all_rollout <= all_cells * cell_gpus:
             return False
-        first = 0 if args.colocate else size.cells * cell_gpus
+        first = 0 if view(args).colocate else size.cells * cell_gpus
         return not has_engines or _have_own_addresses(first, size.gpus, node_gpus)
 
     def seconds(size: Size) -> Fraction:
@@ -109,8 +111,8 @@ def fit_to_cluster(args: Namespace) -> None:
         per_node = math.gcd(gpus, per_node)
         setattr(args, f"{role}_num_nodes", gpus // per_node)
         setattr(args, f"{role}_num_gpus_per_node", per_node)
-    args.world_size = args.world_size // full.cells * size.cells
-    args.data_parallel_size = args.data_parallel_size // full.cells * size.cells
+    args.world_size = view(args).world_size // full.cells * size.cells
+    args.data_parallel_size = view(args).data_parallel_size // full.cells * size.cells
     args.num_trainer_cells = size.cells
     args.rollout_num_gpus = size.rollout_gpus
 

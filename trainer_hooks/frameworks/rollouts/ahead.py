@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import importlib
 import math
 import warnings
 from argparse import Namespace
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import accumulate, chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import httpx
 import torch
 
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
 from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
-from trainer_hooks.frameworks.settings import Settings, load_function, option
+from trainer_hooks.frameworks.settings import Settings, load_function
 from trainer_hooks.samples.response_end import ResponseEnd
 
-if TYPE_CHECKING:
-    from slime.utils.types import Sample
+#: The framework's class of that name.
+type Sample = Any
 
 #: How often the requests of one sample may be aborted within a step.
 _ABORTS = 10
@@ -51,7 +52,7 @@ async def finish_sample(args: Namespace, sample: Sample, sampling_params: dict[s
     """Generate the rest of a sample's response. The framework calls this where it would call its own `generate`."""
     step = _step.get()
     sample.generate_function_path, sample.status = None, step.statuses.pop(id(sample))
-    await step.extend(sample, sampling_params, args.rollout_max_response_len)
+    await step.extend(sample, sampling_params, view(args).rollout_max_response_len)
     return sample
 
 
@@ -59,7 +60,7 @@ def tis_with_sample_size(args: Namespace, **given: Any) -> tuple[torch.Tensor, o
     """Call the script's TIS function, and add the metric `ess`: the effective sample size within a micro-batch."""
     loss, masks, metrics = load_function(Settings(args).given_tis_function_path)(args=args, **given)
     log_ratio = torch.cat(given["train_log_probs"]).detach() - torch.cat(given["rollout_log_probs"])
-    weights = log_ratio.float().exp().clamp(args.tis_clip_low, args.tis_clip)
+    weights = log_ratio.float().exp().clamp(view(args).tis_clip_low, view(args).tis_clip)
     ess = (weights.mean().square() / weights.square().mean()).nan_to_num()
     return loss, masks, metrics | {"ess": ess.expand_as(weights)}
 
@@ -80,8 +81,8 @@ class _Step:
         self.args = args
         self.source = source
         self.rollouts = source.rollouts
-        self.module = importlib.import_module(f"{Settings(args).framework}.rollout.sglang_rollout")
-        apply_budgets(self.module)
+        self.module = adapter().targets.generate_rollout.owner
+        apply_budgets()
         self.state = self.module.GenerateState(args)
         self.response_end = ResponseEnd(args, self.state.tokenizer)
         #: The statuses that the framework does not see until it calls `finish_sample`, by the sample's `id`.
@@ -92,7 +93,7 @@ class _Step:
         _step.set(self)
         source.server_limits = source.server_limits or await self._ask_for_limits()
         drops = self.module.MetricGatherer()
-        if args.dynamic_sampling_filter_path:
+        if view(args).dynamic_sampling_filter_path:
             queue = list(chain(*rollouts.groups))
             rollouts.groups = []
             rollouts.begin(policy, policy + 1, lambda _: queue)
@@ -101,21 +102,21 @@ class _Step:
             dropped = closed.keys() - samples
             abandoned = {sample.index for group in queue if group[0].index in dropped for sample in group}
         else:
-            rollouts.begin(policy, source.count_rollouts(), lambda _: self._draw(args.rollout_batch_size))
+            rollouts.begin(policy, source.count_rollouts(), lambda _: self._draw(view(args).rollout_batch_size))
             due, *later = rollouts.groups
             results = await asyncio.gather(*map(self._finish, due), *map(self._take_turn, chain(*later)))
             samples = closed = {group[0].index: result for group, result in zip(due, results, strict=False)}
             carried, abandoned = None, set()
-        servers = max(1, (args.rollout_num_gpus or 1) // args.rollout_num_gpus_per_engine)
+        servers = max(1, (view(args).rollout_num_gpus or 1) // view(args).rollout_num_gpus_per_engine)
         rollouts.warn_if_cache_is_full(policy, servers * source.server_limits.get("max_total_num_tokens", 0))
         source.release(group[0] for group in rollouts.groups[0] if group[0].index in closed)
         record, metrics = rollouts.end(policy, abandoned, carried=carried)
         rollouts.warn_if_dropping_is_faster(policy)
         ahead_records.append(record)
         batch = [samples[index] for index in sorted(samples)]
-        if path := args.rollout_sample_filter_path:
+        if path := view(args).rollout_sample_filter_path:
             self.module.load_function(path)(args, batch)
-        if path := args.rollout_all_samples_process_path:
+        if path := view(args).rollout_all_samples_process_path:
             self.module.load_function(path)(args, [closed[index] for index in sorted(closed)], source.get_samples)
         return self.module.RolloutFnTrainOutput(samples=batch, metrics=drops.collect() | metrics)
 
@@ -127,7 +128,7 @@ class _Step:
                 return await asyncio.wait_for(self.module.get(url), 10)
             return {}
 
-        router = f"http://{self.args.sglang_router_ip}:{self.args.sglang_router_port}"
+        router = f"http://{view(self.args).sglang_router_ip}:{view(self.args).sglang_router_port}"
         workers = (await get(f"{router}/workers")).get("workers", ())
         urls = [worker["url"] for worker in workers] or (await get(f"{router}/list_workers")).get("urls", ())
         answers = await asyncio.gather(*(get(f"{url.partition('@')[0]}/get_server_info") for url in urls))
@@ -148,7 +149,7 @@ class _Step:
         those plus the dropped groups), each keyed by the index of the group's first sample.
         """
         args, rollouts, passed = self.args, self.rollouts, self.source.passed_groups
-        keeps, size = self.module.load_function(args.dynamic_sampling_filter_path), args.rollout_batch_size
+        keeps, size = self.module.load_function(view(args).dynamic_sampling_filter_path), view(args).rollout_batch_size
         for group in queue:
             if rollouts.age(group) > rollouts.ahead:  # No batch took the group in time, so it is generated again.
                 passed.pop(group[0].index, None)
@@ -162,7 +163,7 @@ class _Step:
             for index, group in zip(running, await asyncio.gather(*map(self._advance, running.values())), strict=True):
                 if group is not None:
                     result = self.module.call_dynamic_filter(keeps, args, group)
-                    is_short = len(dropped) >= args.over_sampling_batch_size - size
+                    is_short = len(dropped) >= view(args).over_sampling_batch_size - size
                     if result.keep or (is_short and getattr(result, "keep_when_insufficient", False)):
                         passed[index] = group
                     else:
@@ -211,10 +212,10 @@ class _Step:
         server, ending = self.source.server_limits, self.response_end
         # A prompt must be shorter than this, which in SGLang is a few tokens less than the context.
         context = server.get("max_req_input_len") or server.get("context_length")
-        context = context or option(self.args, "sglang_context_length") or math.inf
+        context = context or view(self.args).sglang_context_length or math.inf
         # A server cannot see a stop string that began in its prompt, so such a response goes on token by token.
         beginnings = tuple(part for stop in ending.strings for part in ("\ufffd", *accumulate(stop)))
-        limit = self.args.rollout_max_response_len
+        limit = view(self.args).rollout_max_response_len
         aborts = 0
         while sample.status in (sample.Status.PENDING, sample.Status.ABORTED) and sample.response_length < end:
             if (before := sample.response_length) and len(sample.tokens) >= context:

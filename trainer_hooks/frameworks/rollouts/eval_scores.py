@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Any
 
-from trainer_hooks.frameworks.settings import Settings, load_function, option
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings, load_function
 
 _HOOK = f"{__name__}.log_evaluation"
 #: The latest evaluation's mean reward for each dataset, under the ID of its rollout.
@@ -18,7 +19,7 @@ _scores: dict[int, dict[str, float]] = {}
 
 def keep_scores(args: Namespace) -> None:
     """Make the framework call `log_evaluation` after each evaluation."""
-    if (script_path := option(args, "custom_eval_rollout_log_function_path")) != _HOOK:
+    if (script_path := view(args).custom_eval_rollout_log_function_path) != _HOOK:
         Settings(args).given_eval_log_function_path = script_path or ""
         args.custom_eval_rollout_log_function_path = _HOOK
 

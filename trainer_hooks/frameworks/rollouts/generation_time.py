@@ -6,9 +6,9 @@ import time
 from argparse import Namespace
 from collections.abc import Iterable
 
-from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_protocols import flattened
-from trainer_hooks.frameworks.settings import option
 
 
 class GenerationTimer:
@@ -50,5 +50,6 @@ def _generates_within_its_call(args: Namespace) -> bool:
 
     Other rollout functions may take their samples from a queue, as the fully asynchronous ones do.
     """
-    is_known = option(args, "rollout_function_path") in OWN_ROLLOUTS or option(args, "max_rollouts_ahead")
-    return bool(is_known) and not option(args, "load_debug_rollout_data")
+    options = view(args)
+    is_known = options.rollout_function_path in adapter().rollout_functions or options.max_rollouts_ahead
+    return bool(is_known) and not options.load_debug_rollout_data

@@ -18,9 +18,10 @@ from typing import Any
 from megatron_rollout.config.engine import ENGINE_FLAGS
 from trainer_hooks.events.formats import RUN_SETTINGS_FORMAT
 from trainer_hooks.failures import optional_file
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.path_options import TURNED_OFF, WRITTEN, listed_name
-from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
-from trainer_hooks.frameworks.settings import Settings, load_function, option
+from trainer_hooks.frameworks.settings import Settings, load_function
 
 logger = logging.getLogger(__name__)
 
@@ -87,38 +88,25 @@ def is_setting(name: str) -> bool:
     return name in _ALWAYS or name in _IF_SET or (is_passed_on(name) and not is_output)
 
 
-def record_settings(
-    framework: str, args: argparse.Namespace, parsers: Iterable[argparse.ArgumentParser], argv: Sequence[str]
-) -> None:
+def record_settings(args: argparse.Namespace, parsers: Iterable[argparse.ArgumentParser], argv: Sequence[str]) -> None:
     """Make a run that generates and dumps rollouts save its options in the dumps. Call this before we adapt the options."""
-    if not option(args, "save_debug_rollout_data") or option(args, "load_debug_rollout_data"):
+    if not view(args).save_debug_rollout_data or view(args).load_debug_rollout_data:
         return
     typed_options = by_name(argv)
     options = {name: values for parser in parsers for name, values in _resolved(parser, args, typed_options)}
     # --debug-rollout-only has reset these two, but the comparison is about the real run.
-    is_colocated = option(args, "colocate") or "--colocate" in typed_options
+    is_colocated = view(args).colocate or "--colocate" in typed_options
     asks_to_offload = typed_options.keys() & {"--offload", "--offload-rollout"}
     offloads = (
-        option(args, "offload_rollout")
-        or asks_to_offload
-        or (is_colocated and "--no-offload-rollout" not in typed_options)
+        view(args).offload_rollout or asks_to_offload or (is_colocated and "--no-offload-rollout" not in typed_options)
     )
-    if offloads if framework == "slime" else is_colocated:
+    if adapter().dump_omits_prefill_graphs(bool(offloads), bool(is_colocated)):
         options = _without_prefill_graphs(args) | options
-    if (
-        framework == "miles"
-        and is_colocated
-        and option(args, "debug_rollout_only")
-        and "--rollout-num-gpus" in typed_options
-    ):
-        logger.warning(
-            "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. To record "
-            "the colocated run's load, leave out --rollout-num-gpus."
-        )
-    if os.path.exists(args.hf_checkpoint or ""):
-        options["--hf-checkpoint"] = [os.path.abspath(args.hf_checkpoint)]
+    adapter().check_recording(args, typed_options)
+    if os.path.exists(view(args).hf_checkpoint or ""):
+        options["--hf-checkpoint"] = [os.path.abspath(view(args).hf_checkpoint)]
     Settings(args).recorded_options = options
-    Settings(args).given_rollout_log_function_path = args.custom_rollout_log_function_path or ""
+    Settings(args).given_rollout_log_function_path = view(args).custom_rollout_log_function_path or ""
     args.custom_rollout_log_function_path = f"{__name__}.log_rollout"
 
 
@@ -126,7 +114,7 @@ def log_rollout(
     rollout_id: int, args: argparse.Namespace, samples: object, metrics: Mapping[str, Any] | None, seconds: float
 ) -> bool:
     """Add the settings to the dump that the rollout manager has just written. Then call the script's own function."""
-    dump = Path(args.save_debug_rollout_data.format(rollout_id=rollout_id))
+    dump = Path(view(args).save_debug_rollout_data.format(rollout_id=rollout_id))
     with optional_file(dump.with_name("the settings for compare")):
         saved = {
             "format": RUN_SETTINGS_FORMAT,
@@ -143,8 +131,9 @@ def log_rollout(
 
 def _may_wait(args: argparse.Namespace) -> bool:
     """Return whether a rollout may spend much of its time outside generation, for example in tools or a reward model."""
-    has_own_code = option(args, "custom_generate_function_path") or option(args, "custom_rm_path")
-    return bool(has_own_code or option(args, "rm_url") or option(args, "rollout_function_path") not in OWN_ROLLOUTS)
+    options = view(args)
+    has_own_code = options.custom_generate_function_path or options.custom_rm_path
+    return bool(has_own_code or options.rm_url or options.rollout_function_path not in adapter().rollout_functions)
 
 
 def add_comment(archive: Path, text: str) -> None:
@@ -170,7 +159,7 @@ def _resolved(
         if any(map(is_setting, action.option_strings)) and action.dest not in _SIZES:
             actions[action.dest].append(action)
     for attribute, aliases in actions.items():
-        value = option(args, attribute)
+        value = view(args)[attribute] if attribute in view(args) else None
         names = {name: action for action in aliases for name in action.option_strings}
         # A default that the framework has set is not SGLang's.
         is_needed = value != parser.get_default(attribute) or attribute in parser._defaults or names.keys() & {*_ALWAYS}

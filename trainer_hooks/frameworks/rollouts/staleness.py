@@ -13,15 +13,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from trainer_hooks.audit.staleness import find_stale, is_allowed
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_protocols import flattened
-from trainer_hooks.frameworks.settings import Settings, option
 
-OWN_ROLLOUTS = (
-    "slime.rollout.sglang_rollout.generate_rollout",
-    "miles.rollout.sglang_rollout.generate_rollout",
-    "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn",
-)
-_OWN_DATA_SOURCES = ("slime.rollout.data_source.", "slime.data.data_source.", "miles.rollout.data_source.")
 #: The options with which a sample can be older than its rollout, or come from other servers.
 _KEEP_SAMPLES = (
     "partial_rollout",
@@ -46,10 +42,11 @@ class VersionCheck:
     """
 
     def __init__(self, args: Namespace, serves_frozen_models: bool) -> None:
+        options = view(args)
         self.within_rollout = (
-            args.rollout_function_path in OWN_ROLLOUTS
-            and str(Settings(args).given_data_source_path or args.data_source_path).startswith(_OWN_DATA_SOURCES)
-            and not any(option(args, name) for name in _KEEP_SAMPLES)
+            options.rollout_function_path in adapter().rollout_functions
+            and has_stock_data_source(args)
+            and not any(options[name] for name in _KEEP_SAMPLES)
         )
         self._allows_initial = serves_frozen_models
         self._labels_agree = False

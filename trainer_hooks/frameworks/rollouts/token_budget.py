@@ -1,7 +1,7 @@
 """Keep a response within its token limit when we continue it through the framework's `generate`.
 
-Miles and later commits of slime subtract the existing response from `max_new_tokens`. slime v0.3.1 and earlier do not, so
-each continuation would get the whole limit again. The limit is therefore set in the request itself.
+Not every release subtracts the existing response from `max_new_tokens`, so each continuation could get the whole limit
+again. The limit is therefore set in the request itself.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from types import ModuleType
 from typing import Any
 
-from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.patches import Original
+from trainer_hooks.frameworks.adapter import adapter
 
 
 @dataclass
@@ -40,12 +40,13 @@ def one_budget(total_tokens: int | None = None) -> Iterator[None]:
         _limit.reset(token)
 
 
-def apply_budgets(sglang_rollout: ModuleType) -> None:
+def apply_budgets() -> None:
     """Patch the framework's rollout module, so that `one_budget` takes effect. A second call does nothing."""
-    if getattr(sglang_rollout.post, "applies_budgets", False):
+    target = adapter().targets.post
+    if getattr(target.get(), "applies_budgets", False):
         return
 
-    @wrapper_of(sglang_rollout, "post")
+    @target.wrapper()
     async def post_within_budget(post: Original, url: str, payload: Any, *more: object, **named: object) -> Any:
         """Give a continued response only the rest of its token limit."""
         if (limit := _limit.get()) and "input_ids" in payload:
@@ -55,4 +56,4 @@ def apply_budgets(sglang_rollout: ModuleType) -> None:
             payload = payload | {"sampling_params": params | {"max_new_tokens": limit.total_tokens - length}}
         return await post(url, payload, *more, **named)
 
-    vars(sglang_rollout.post)["applies_budgets"] = True
+    vars(target.get())["applies_budgets"] = True

@@ -26,13 +26,14 @@ from trainer_hooks.cells.supervision.health import Identity, first_line
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.pinger import GenerationCheck, Pinger
 from trainer_hooks.frameworks.servers.process import Server, refuses, server_client
 from trainer_hooks.frameworks.servers.states import Memory, Probe, ServerProcess
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings
 
 #: Timeouts in seconds for a short command, and for each stage of copying the weights from another server.
 _COMMAND_S = 30.0
@@ -183,7 +184,7 @@ class ActorServer:
         entries: list[object] = [False] * len(group.all_engines)
         entries[self._span] = [self._layout.vacant_entry() for _ in range(group.nodes_per_engine)]
         args = copy.copy(group.args)
-        Settings(args).server_awaits_weights = not option(args, "debug_skip_weight_update")
+        Settings(args).server_awaits_weights = not view(args).debug_skip_weight_update
         placement = slots[0].group, bundles, gpus
         # Without a router address, the server does not register while it has the initial weights.
         return dataclasses.replace(group, args=args, all_engines=entries, pg=placement, router_ip="")
@@ -194,7 +195,7 @@ class ActorServer:
         return self._launcher.background(lambda: Probe(hang, timed_out=True) if hang else self._probe(with_version))
 
     def _check_generation(self) -> str:
-        if self._is_megatron or not self.url or self._group.args.rollout_external:
+        if self._is_megatron or not self.url or view(self._group.args).rollout_external:
             return ""
         self._generation = self._generation or GenerationCheck(self.url, self._group.args)
         return self._generation.check()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 #: A placeholder algorithm name. The frameworks log acceptance metrics whenever an algorithm is set. It is not passed on
 #: to the servers.
@@ -14,26 +14,23 @@ OUR_DRAFTS = "MEGATRON_NGRAM"
 
 def makes_ngram_drafts(args: Namespace) -> bool:
     """Return whether our servers use n-gram speculative decoding without any SGLang option."""
-    get_option = vars(args).get  # A program may have built `args` itself, without the newer options.
-    return not (
-        get_option("no_rollout_drafts")
-        or get_option("deterministic")
-        or option(args, "sglang_enable_deterministic_inference")
-    )
+    options = view(args)
+    return not (options.no_rollout_drafts or options.deterministic or options.sglang_enable_deterministic_inference)
 
 
 def option_dropping_late_groups(args: Namespace) -> str:
     """Return the option with which a run drops the groups that finish late, or "" if it has none."""
-    if option(args, "fully_async"):  # Miles queues the groups beyond a batch, until they are too old.
-        return "--max-weight-staleness" if option(args, "max_weight_staleness") is not None else ""
-    if option(args, "partial_rollout") or option(args, "max_rollouts_ahead"):  # These carry them into the next rollout.
+    options = view(args)
+    if options.fully_async:  # Miles queues the groups beyond a batch, until they are too old.
+        return "--max-weight-staleness" if options.max_weight_staleness is not None else ""
+    if options.partial_rollout or options.max_rollouts_ahead:  # These carry them into the next rollout.
         return ""
-    if (option(args, "over_sampling_batch_size") or 0) > (option(args, "rollout_batch_size") or 0):
+    if (options.over_sampling_batch_size or 0) > (options.rollout_batch_size or 0):
         return "--over-sampling-batch-size"
     # These two draw further groups during a rollout, which ends with the first full batch.
-    if option(args, "dynamic_sampling_filter_path"):
+    if options.dynamic_sampling_filter_path:
         return "--dynamic-sampling-filter-path"
-    return "--rollout-submission-granularity" if option(args, "rollout_submission_granularity") == "sample" else ""
+    return "--rollout-submission-granularity" if options.rollout_submission_granularity == "sample" else ""
 
 
 def choose_speculation(args: Namespace) -> None:
@@ -44,7 +41,7 @@ def choose_speculation(args: Namespace) -> None:
     if not _has_only_our_drafts(args):
         return
     notice = "Speculative decoding with n-gram drafts is on. --no-rollout-drafts turns it off."
-    if (cause := option_dropping_late_groups(args)) and not option(args, "rollout_drafts"):
+    if (cause := option_dropping_late_groups(args)) and not view(args).rollout_drafts:
         args.no_rollout_drafts = True
         notice = (
             f"Speculative decoding is off, because {cause} drops the groups that finish late, and n-gram drafts would "
@@ -60,5 +57,5 @@ def log_acceptance(args: Namespace) -> None:
 
 
 def _has_only_our_drafts(args: Namespace) -> bool:
-    is_untouched = not (option(args, "sglang_speculative_algorithm") or option(args, "rollout_external"))
+    is_untouched = not (view(args).sglang_speculative_algorithm or view(args).rollout_external)
     return is_untouched and makes_ngram_drafts(args)

@@ -11,7 +11,7 @@ from argparse import Namespace
 
 from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError, raise_if
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.option_view import view
 
 logger = logging.getLogger(__name__)
 
@@ -85,9 +85,9 @@ def engine_import_error() -> str:
 
 def check_interpreter(args: Namespace) -> None:
     """Raise ConfigError if the servers that this run starts could not work in their interpreter."""
-    if option(args, "rollout_python"):
+    if view(args).rollout_python:
         check_version(args)
-    elif not option(args, "rollout_external") and (cause := engine_import_error()):
+    elif not view(args).rollout_external and (cause := engine_import_error()):
         problem = f"--rollout-backend megatron: the job's Python, {sys.executable}, cannot import the engine ({cause})"
         remedy = "On every node, run `python3 install.py DIR`, and add --rollout-python DIR/bin/python"
         raise ConfigError([f"{problem}. {remedy}"])
@@ -101,7 +101,7 @@ def check_version(args: Namespace) -> None:
     Raises:
         ConfigError: The option names a directory, or an environment with another release.
     """
-    if not (python := option(args, "rollout_python")):
+    if not (python := view(args).rollout_python):
         return
     raise_if(interpreter_problems(python))
     try:

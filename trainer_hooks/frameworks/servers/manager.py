@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from megatron_rollout.runtime.process import CellProcess
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
@@ -19,7 +20,6 @@ from trainer_hooks.frameworks.servers.link import Link
 from trainer_hooks.frameworks.servers.proxy import check_proxy
 from trainer_hooks.frameworks.servers.router import recording_routers
 from trainer_hooks.frameworks.servers.service import ServerService
-from trainer_hooks.frameworks.settings import option
 
 #: Seconds between two checks of whether any server can still come back.
 _POLL_S = 1.0
@@ -55,7 +55,7 @@ class WatchingManager:
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         CellProcess().begin_process()  # The router is a child process and must not outlive the manager.
-        if not option(args, "debug_train_only"):
+        if not view(args).debug_train_only:
             check_proxy()
         began = time.monotonic()
         with recording_routers() as routers:
@@ -63,7 +63,7 @@ class WatchingManager:
         self._service = ServerService(self, self._layout, routers, self._restarts_servers, began)  # type: ignore[arg-type]
 
     def dispose(self, *given: object, **named: object) -> None:
-        if hasattr(self, "_service"):  # slime 0.4.0 also disposes of a start that has failed.
+        if hasattr(self, "_service"):  # A start that has failed may be disposed of too.
             self._service.close()
         super().dispose(*given, **named)  # type: ignore[misc]
 
@@ -109,7 +109,7 @@ class SupervisingManager(WatchingManager):
         return timer
 
     def _checked(self, rollout_id: int, first_version: int, found: Sequence[Any]) -> Sequence[Any]:
-        if not option(self.args, "load_debug_rollout_data"):
+        if not view(self.args).load_debug_rollout_data:
             self._service.check_samples(rollout_id, found[0], first_version)
         record_episodes(self.args, rollout_id, found[0])
         return found
@@ -155,7 +155,7 @@ class AsyncManager(SupervisingManager):
 
     async def eval(self, rollout_id: int, *more: object, **named: object) -> object:
         evaluation = super().eval(rollout_id, *more, **named)  # type: ignore[misc]
-        if option(self.args, "eval_uses_snapshots"):  # It runs beside training, on other servers.
+        if view(self.args).eval_uses_snapshots:  # It runs beside training, on other servers.
             return await evaluation
         timer = self._start_timer(rollout_id, evaluation=True)
         result = await self._generating(evaluation)

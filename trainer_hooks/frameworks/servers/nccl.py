@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.servers.interpreter import ask_python
-from trainer_hooks.frameworks.settings import option
 
 #: Prints the NCCL version and backend of an environment, unless its packages show that they are those in `sys.argv`.
 #: Importing torch takes seconds, so the usual case avoids it.
@@ -40,8 +40,9 @@ def dotted(version: int) -> str:
 
 def always_broadcasts(args: Namespace) -> bool:
     """Return whether every weight update of a run with these options needs NCCL between trainer and servers."""
-    over_nccl = option(args, "update_weight_transport") in (None, "nccl")
-    return over_nccl and not args.colocate and not option(args, "debug_rollout_only")
+    options = view(args)
+    over_nccl = options.update_weight_transport in (None, "nccl")
+    return over_nccl and not options.colocate and not options.debug_rollout_only
 
 
 def check_nccl(args: Namespace) -> None:
@@ -49,8 +50,8 @@ def check_nccl(args: Namespace) -> None:
 
     An environment that cannot be examined here passes. Each server is checked again once it runs.
     """
-    python = option(args, "rollout_python")
-    if not python or option(args, "rollout_external_engine_addrs") or not always_broadcasts(args):
+    python = view(args).rollout_python
+    if not python or view(args).rollout_external_engine_addrs or not always_broadcasts(args):
         return
     from megatron_rollout.runtime.device import nccl_backend, nccl_version  # The framework must import torch first.
 

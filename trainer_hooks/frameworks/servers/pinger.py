@@ -16,9 +16,9 @@ from concurrent.futures import Future, wait
 from urllib.parse import urlsplit
 
 from megatron_rollout.runtime.threads import in_daemon_thread
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.servers.states import SILENCE_S, Silence
-from trainer_hooks.frameworks.settings import option
 
 #: Seconds between an answer and the next ping, and the timeout of one request.
 PING_S = 5.0
@@ -62,8 +62,8 @@ class GenerationCheck:
 
     def __init__(self, url: str, args: Namespace) -> None:
         self._address = urlsplit(url).netloc
-        step_s = option(args, "sglang_watchdog_timeout") or _STEP_S
-        self._limit_s = max(step_s, option(args, "rollout_silence_timeout") or SILENCE_S)
+        step_s = view(args).sglang_watchdog_timeout or _STEP_S
+        self._limit_s = max(step_s, view(args).rollout_silence_timeout or SILENCE_S)
         self._status: Future[int] | None = None
         self._silence = Silence()
 

@@ -15,7 +15,6 @@ import threading
 import time
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
-from types import ModuleType
 from typing import Any
 
 import httpx
@@ -24,18 +23,19 @@ from megatron_rollout.config.engine import ENGINE_FLAGS
 from megatron_rollout.config.flags import server_words
 from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
 from megatron_rollout.model.exact.agreement import compare_in_job
-from megatron_rollout.patches import patch, require
 from megatron_rollout.serve.exits import NOT_FINITE
 from megatron_rollout.serve.ignored_flags import NO_WARNINGS
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS
 from trainer_hooks.frameworks.servers.interpreter import check_version, compare_version
 from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import Probe
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ def token_variables(args: Namespace) -> dict[str, str]:
 
 def server_command(args: Namespace) -> list[str]:
     """Return the part of the server's command line before SGLang's flags: environment, interpreter and our own flags."""
-    python = option(args, "rollout_python")
+    python = view(args).rollout_python
     unset = [name for name in (TOKEN_VARIABLE, ADMIN_TOKEN_VARIABLE) if name not in token_variables(args)]
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
@@ -76,7 +76,7 @@ def server_command(args: Namespace) -> list[str]:
     command += server_words(ENGINE_FLAGS, args)
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
         command += ["--rollout-pipeline-model-parallel-size", str(stages)]
-    if timeout := option(args, "rollout_request_timeout"):
+    if timeout := view(args).rollout_request_timeout:
         command += ["--request-timeout", str(timeout)]
     if Settings(args).server_awaits_weights:  # The supervisor sets this.
         command += ["--await-weights"]
@@ -85,7 +85,7 @@ def server_command(args: Namespace) -> list[str]:
 
 def _updates_all_after_sleep(args: Namespace) -> bool:
     """Return whether the framework sends all weights to every server after each offload, so servers need not keep them."""
-    return bool(option(args, "offload_rollout")) and not any(option(args, name) for name in _NEED_A_COPY)
+    return bool(view(args).offload_rollout) and not any(view(args)[name] for name in _NEED_A_COPY)
 
 
 def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: object, **named: object) -> str:
@@ -135,14 +135,13 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
     if problem:
         if args is not None and always_broadcasts(args):
             raise RuntimeError(f"{problem}. {remedy}")
-        if option(args, "num_trainer_cells") and option(args, "update_weight_transport") in (None, "nccl"):
+        if args is not None and view(args).num_trainer_cells and view(args).update_weight_transport in (None, "nccl"):
             problem += ", and the run will end if a trainer cell has to update the servers of a dead cell"
         logger.warning("%s. %s", problem, remedy)
 
 
 def _check_release(url: str, server_info: Mapping[str, Any]) -> None:
-    # Releases that do not report their version were all 0.2.0.
-    compare_version(f"a server on {httpx.URL(url).host}", server_info.get("plugin_version", "0.2.0"))
+    compare_version(f"a server on {httpx.URL(url).host}", server_info.get("plugin_version", "an unknown release"))
 
 
 def refuses(url: str) -> bool:
@@ -174,7 +173,7 @@ class StandbyServer:
         command = server_command(args)
         self._launcher = command[: command.index(_MODULE) + 1]
         self._environment = dict(os.environ)
-        words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), args.hf_checkpoint]
+        words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), view(args).hf_checkpoint]
         self.process, self.channel = _spawn(words, token_variables(args))
 
     def become(self, words: Sequence[str]) -> bool:
@@ -299,7 +298,7 @@ class ServerActor:
 
     @staticmethod
     def stand_by(args: Namespace, *_: object, num_gpus_per_engine: int | None = None, **__: object) -> None:
-        ranks = min(num_gpus_per_engine or args.rollout_num_gpus_per_engine, args.num_gpus_per_node)
+        ranks = min(num_gpus_per_engine or view(args).rollout_num_gpus_per_engine, view(args).num_gpus_per_node)
         ServerActor.standby = StandbyServer(args, ranks)
 
     def _get_current_node_ip_and_free_port(
@@ -325,22 +324,16 @@ class ServerActor:
         return self.process.call(command, deadline_s, **arguments)
 
 
-def use_our_server(sglang_engine: ModuleType, args: Namespace, start: Callable[[Any], Server]) -> None:
-    """Make the framework's module call `start` where it would launch SGLang. Call this in the engine actor."""
+def use_our_server(args: Namespace, start: Callable[[Any], Server]) -> None:
+    """Make the framework call `start` where it would launch SGLang. Call this in the engine actor."""
+    targets = adapter().targets
 
-    class ServerArgs(sglang_engine.ServerArgs):  # type: ignore[name-defined]
+    class ServerArgs(targets.server_args.get()):  # type: ignore[misc]
         def __post_init__(self) -> None: ...
 
     authorize_engine_actor(args)
-    patch(sglang_engine, "ServerArgs", ServerArgs, reason="SGLang would look for a GPU, and adapt the options to it.")
-    patch(sglang_engine, "launch_server_process", start, reason="Start the Megatron server instead of SGLang.")
-
-
-def require_port_search(engine: type) -> None:
-    """Check that the framework still has the port search and the launch function that this module replaces."""
-    require(engine.__module__, "launch_server_process", reason="Start the Megatron server instead of SGLang.")
-    reason = "Engines claim their ports, so that no other job on the node chooses them."
-    require(engine, "_get_current_node_ip_and_free_port", params=("start_port", "consecutive"), reason=reason)
+    targets.server_args.replace(ServerArgs, reason="SGLang would look for a GPU, and adapt the options to it.")
+    targets.launch_server.replace(start, reason="Start the Megatron server instead of SGLang.")
 
 
 def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Server:
@@ -353,7 +346,7 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
         for name in names
         if (value := getattr(options, name)) not in (None, False, [], OUR_DRAFTS, getattr(defaults, name))
     }
-    if option(args, "lora_adapter_path"):  # The trainer loads that adapter, and sends it before the first rollout.
+    if view(args).lora_adapter_path:  # The trainer loads that adapter, and sends it before the first rollout.
         non_default.pop("lora_paths", None)
     non_default["host"] = str(options.host).strip("[]")
     if options.node_rank:  # Only the first node's process answers over HTTP.
@@ -361,6 +354,6 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
     server = Server([*server_command(args), *flags], non_default, ServerActor.standby, token_variables(args))
     if options.node_rank == 0:
         server.wait_until_healthy(url := f"http://{options.host}:{options.port}", options.api_key)
-        if option(args, "true_on_policy"):  # A replacement may run on another type of GPU.
+        if view(args).true_on_policy:  # A replacement may run on another type of GPU.
             check_backend(url, options.api_key, args)
     return server

@@ -19,8 +19,9 @@ import httpx
 from megatron_rollout.distributed.ports import base_url
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.runtime.threads import Background
-from trainer_hooks.frameworks.auth import token_of, uses_miles_router
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.option_view import view
 
 _REQUEST_S = 5.0
 _ABORT_POLL_S = 0.5
@@ -40,7 +41,7 @@ def extend_retries(args: Namespace) -> None:
 
     The router may pick the dead server again for a retry, so it needs more of them.
     """
-    if (option(args, "router_retry_max_retries"), option(args, "router_retry_max_backoff_ms")) == (5, 30_000):
+    if (view(args).router_retry_max_retries, view(args).router_retry_max_backoff_ms) == (5, 30_000):
         args.router_retry_max_retries, args.router_retry_max_backoff_ms = 12, 1000
 
 
@@ -90,9 +91,7 @@ def recording_routers() -> Iterator[dict[int, RouterProcess]]:
         construct(process, *given, **named)
         if getattr(named.get("target"), "__name__", "") == "run_router":
             (options,) = named["args"]
-            is_miles_router = hasattr(options, "sglang_router_port")
-            port = options.sglang_router_port if is_miles_router else options.port
-            routers[port] = RouterProcess(process, named["target"], options)
+            routers[adapter().router_port(options)] = RouterProcess(process, named["target"], options)
 
     with contextlib.ExitStack() as patches:
         wrapper_of(BaseProcess, "__init__", until=patches)(record)
@@ -120,7 +119,7 @@ class HttpRouter:
         self._worker_types = worker_types
         self._background = background
         self._http = httpx.Client(base_url=url, timeout=_REQUEST_S, trust_env=False)
-        self._has_workers_route = not uses_miles_router(args)
+        self._has_workers_route = not adapter().has_own_router(args)
         self._left_to_health_check: set[str] = set()
 
     @property

@@ -11,8 +11,9 @@ from collections.abc import Iterator
 import httpx
 
 from megatron_rollout.types import FIELDS_PROBE
+from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_protocols import ServedModel
-from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
@@ -48,8 +49,8 @@ def check_router(args: Namespace, model: ServedModel) -> None:
         raise RuntimeError(
             f"the router drops {'; '.join(lost)}. Add --use-miles-router, or use the router of Miles' image"
         )
-    paths = [args.rollout_function_path, args.custom_generate_function_path]
-    custom_paths = [path for path in paths if path and not path.startswith(("slime.", "miles."))]
+    paths = [view(args).rollout_function_path, view(args).custom_generate_function_path]
+    custom_paths = [path for path in paths if path and not path.startswith(f"{adapter().package}.")]
     if any(dropped.values()) and custom_paths:
         fields = "; ".join(f"{', '.join(names)} on {route}" for route, names in dropped.items() if names)
         logger.warning(
@@ -73,7 +74,8 @@ def _needs(args: Namespace) -> Iterator[tuple[str, str, str]]:
 
     Only Miles has such options.
     """
-    if option(args, "use_session_server"):
+    options = view(args)
+    if options.use_session_server:
         yield from (("--use-session-server", _CHAT, field) for field in ("input_ids", "return_meta_info"))
-    if option(args, "opd_topk_per_position") and args.opd_top_k_strategy in ("only-teacher", "union", "xor"):
+    if options.opd_topk_per_position and options.opd_top_k_strategy in ("only-teacher", "union", "xor"):
         yield "--opd-topk-per-position", _GENERATE, "token_ids_logprob_positions"

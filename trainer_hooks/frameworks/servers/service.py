@@ -21,6 +21,7 @@ from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.server_losses import NoLiveEngines, WeightsNotFinite
 from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
@@ -39,7 +40,6 @@ from trainer_hooks.frameworks.servers.states import (
     SupervisedServer,
 )
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor, return_limit_s
-from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.timeouts import command_limit
 
 logger = logging.getLogger(__name__)
@@ -121,15 +121,15 @@ class ServerService:
         args = self._args
         launcher = ActorLauncher(model, layout, self._background)
         # A new router would lack the external servers, which are not supervised.
-        child = None if args.rollout_external else routers.get(int(model.router_port))
+        child = None if view(args).rollout_external else routers.get(int(model.router_port))
         url = f"http://{model.router_ip}:{model.router_port}"
         router = HttpRouter(args, url, child, launcher.worker_types, self._background)
         colocated = [group.needs_offload for group, _ in launcher.positions]
         policy = None
-        if restarts and model is self._model and not args.rollout_external:
+        if restarts and model is self._model and not view(args).rollout_external:
             policy = RestartPolicy(max_restarts=args.max_cell_restarts)
-        silence_s = option(args, "rollout_silence_timeout") or SILENCE_S
-        if args.rollout_external:  # Nothing could replace such a server, so it may as well come back.
+        silence_s = view(args).rollout_silence_timeout or SILENCE_S
+        if view(args).rollout_external:  # Nothing could replace such a server, so it may as well come back.
             silence_s = math.inf
         return ServerSupervisor(
             launcher,
@@ -414,8 +414,8 @@ class ServerService:
                 return False
             self._rescuing = True
             # The router still retries earlier requests, and SGLang would crash on one before its KV cache is back.
-            self.policy.withholds_routes = self._args.offload_rollout
-        if self._args.offload_rollout:  # A colocated trainer needs the memory of the KV cache in order to send.
+            self.policy.withholds_routes = view(self._args).offload_rollout
+        if view(self._args).offload_rollout:  # A colocated trainer needs the memory of the KV cache in order to send.
             self._set_policy_memory(frozenset({"weights"}))
         return True
 
@@ -426,7 +426,7 @@ class ServerService:
 
     def end_rescue(self, failure: str) -> None:
         try:
-            if self._args.offload_rollout and self.policy and not failure:
+            if view(self._args).offload_rollout and self.policy and not failure:
                 self._call_colocated([self.policy], "resume_memory_occupation", ["kv_cache", "cuda_graph"])
                 self._set_policy_memory(ALL_MEMORY)
             for monitor in self._manager._health_monitors:

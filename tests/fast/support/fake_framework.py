@@ -1,0 +1,51 @@
+"""The real adapters for tests without a framework, whose hand-made options name only what matters to them.
+
+Importing this module makes `SLIME` the adapter of the process. Every other option reads as None.
+"""
+
+import copy
+import importlib
+
+from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
+from trainer_hooks.frameworks.targets import Target, Targets
+
+
+def load_function(path):
+    module, _, name = path.rpartition(".")
+    return getattr(importlib.import_module(module), name)
+
+
+def validate_args(args):
+    """Stand for the framework's validation. A test replaces it."""
+
+
+def allocate_train_group(args, role):
+    return args
+
+
+def table(base=Targets, **rows):
+    """Return a table with these rows. Those of `base` are no longer needed by any feature."""
+    inherited = {name: getattr(base, name) for name in dir(base) if not name.startswith("_")}
+    unneeded = {name: copy.copy(row) for name, row in inherited.items() if isinstance(row, Target)}
+    for row in unneeded.values():
+        row.features = ()
+    own = {
+        "load_function": Target(__name__, "load_function"),
+        "validate_args": Target(__name__, "validate_args"),
+        "allocate_train_group": Target(__name__, "allocate_train_group"),
+    }
+    return type("FakeTargets", (Targets,), unneeded | own | rows)
+
+
+def faked(real, **changes):
+    """Return a copy of an adapter that needs no framework, with these attributes."""
+    fake = copy.copy(real)
+    vars(fake).update({"targets": table(real.targets), "absent_option": lambda args, name: None} | changes)
+    return fake
+
+
+SLIME = faked(adapter_of("slime", 0, 4))
+OLDER_SLIME = faked(adapter_of("slime", 0, 3))
+MILES = faked(adapter_of("miles", 0, 1))
+ADAPTERS = {"slime": SLIME, "miles": MILES}
+use_adapter(SLIME)

@@ -1,0 +1,48 @@
+"""Trainer cells in slime v0.3.1, whose rollout manager splits the batches, and whose actor can keep an old policy."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+from slime.utils.misc import Box
+
+from megatron_rollout.patches import patched
+from trainer_hooks.frameworks.slime_0_4.actor import SlimeRank
+from trainer_hooks.frameworks.slime_0_4.batches import unsplit
+from trainer_hooks.frameworks.slime_0_4.cells import SlimeCells, install_cells
+from trainer_hooks.frameworks.slime_0_4.manager import CellManager
+from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.trainer_protocols import Batch
+
+
+def rotating_once(args: Namespace, is_retry: bool) -> AbstractContextManager[object]:
+    """Return a context for one attempt at a weight update, in which a retry does not rotate --keep-old-actor's backups."""
+    return patched(args, "keep_old_actor", args.keep_old_actor and not is_retry, reason="A retry keeps the old actor.")
+
+
+class _OlderRank(SlimeRank):
+    def new_backups(self, weights: Callable[[], object]) -> Any:
+        return slime_targets().backups.get().create(weights, None)
+
+    def old_policy(self) -> AbstractContextManager[Any]:
+        return patched(self.args, "keep_old_actor", True, reason="A retried rollout keeps its old logprobs.")
+
+    def update_attempt(self, is_retry: bool) -> AbstractContextManager[object]:
+        return rotating_once(self.args, is_retry)
+
+
+class _OlderCells(SlimeCells):
+    rank_class = _OlderRank
+
+
+class _UnsplitManager(CellManager):
+    def _split_train_data_by_dp(self, data: Batch) -> list[Box]:
+        return unsplit(self.args, data)
+
+
+def use_trainer_cells(args: Namespace) -> None:
+    """Patch slime in the driver, so that its training scripts create trainer cells."""
+    install_cells(args, _OlderCells, _UnsplitManager)

@@ -1,0 +1,155 @@
+"""The operations of the seam in slime v0.4.0 and its main. This module imports nothing of slime."""
+
+from __future__ import annotations
+
+import copy
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from megatron_rollout.patches import Original
+from trainer_hooks.frameworks.adapter import Adapter
+from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.options.args import common_problems, group_problems
+from trainer_hooks.frameworks.options.lean_steps import given_flags
+from trainer_hooks.frameworks.slime_0_4.rules import RULES
+from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets, SlimeTargets
+from trainer_hooks.frameworks.targets import Feature
+
+#: The options of features that slime does not have.
+_NEVER_IN_SLIME = """
+    ci_inject_rollout_data_path debug_skip_weight_update eval_num_gpus eval_uses_snapshots ft_components fully_async
+    indep_dp lora_adapter_path lora_alpha lora_rank lora_type max_weight_staleness megatron_to_hf_mode
+    multi_lora offload_train_target opd_top_k_strategy opd_topk_per_position rollout_submission_granularity
+    save_trigger_sentinel target_modules true_on_policy_mode use_dynamic_global_batch_size use_rollout_indexer_replay
+    use_session_server
+"""
+
+
+class SlimeAdapter(Adapter):
+    """What slime v0.4.0 shares with v0.3.1."""
+
+    package = "slime"
+    targets: type[SlimeTargets]
+    rules = RULES
+    absent_options: Mapping[str, object] = dict.fromkeys(_NEVER_IN_SLIME.split()) | {
+        "update_weight_start_version": None,  # slime sets it while it runs.
+        "prefill_num_servers": None,  # Its parser does not run in a launch without servers.
+        # v0.4.0 has removed these three.
+        "keep_old_actor": False,
+        "rollout_global_dataset": True,
+        "update_weights_interval": 1,
+    }
+    rollout_functions = ("slime.rollout.sglang_rollout.generate_rollout",)
+    tis_module = "slime.backends.megatron_utils.loss"
+    #: The critic's --load and --save, once the launcher has chosen them.
+    _critic_directories: dict[str, str | None] | None = None
+
+    def parsers(self) -> Iterable[ArgumentParser]:
+        from slime.backends.sglang_utils.arguments import add_sglang_arguments
+
+        parser = ArgumentParser(add_help=False)
+        add_sglang_arguments(parser)
+        return [parser]
+
+    def submit(self, options: str) -> None:
+        submit_by_shell(self.targets.exec_command, options)
+
+    def role_options(self, args: Namespace, role: str) -> Namespace:
+        if not args.megatron_config_path:
+            return copy.copy(args)
+        options: Namespace = self.targets.role_options.get()(args, args.megatron_config_path, role=role)
+        return options
+
+    def set_critic_directories(self, args: Namespace, load: str | None, save: str | None) -> None:
+        def allocate_train_group(original: Original, args: Namespace, *more: object, **named: object) -> object:
+            """Keep the critic from saving over the actor's checkpoints."""
+            if named.get("role") == "critic":
+                args = Namespace(**vars(args) | (self._critic_directories or {}))
+            return original(args, *more, **named)
+
+        if self._critic_directories is None:
+            self.targets.allocate_train_group.wrapper()(allocate_train_group)
+        self._critic_directories = {"load": load, "save": save}
+
+    def rollout_problems(self, args: Namespace) -> list[str]:
+        problems = common_problems(args)
+        is_default_rollout = args.rollout_function_path in self.rollout_functions
+        if (
+            args.multimodal_keys
+            and args.partial_rollout
+            and is_default_rollout
+            and not args.custom_generate_function_path
+        ):
+            problems.append(
+                "--multimodal-keys: with --partial-rollout, slime resumes a sample that has images without its partial "
+                "response; use a --custom-generate-function-path that sends input_ids"
+            )
+        if view(args).sglang_config:
+            problems += [f"--sglang-config: {line}" for line in _group_problems(args)]
+        return problems
+
+    def has_old_logprob_pass(self, args: Namespace) -> bool:
+        return bool(self.needing_old_logprobs(args))
+
+    def needing_old_logprobs(self, args: Namespace) -> list[str]:
+        """Return the options with which slime does not reuse the training pass's logprobs on its own."""
+        steps = args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
+        return given_flags(
+            {
+                "--num-steps-per-rollout" if args.num_steps_per_rollout else "--global-batch-size": steps > 1,
+                "--loss-type": args.loss_type != "policy_loss",
+                "--kl-coef": args.kl_coef,
+                "--get-mismatch-metrics": args.get_mismatch_metrics,
+                f"--advantage-estimator {args.advantage_estimator}": args.advantage_estimator in ("ppo", "gspo"),
+                "--keep-old-actor": view(args).keep_old_actor,
+                "--use-opd": args.use_opd,
+                "--use-routing-replay": args.use_routing_replay and not args.use_rollout_routing_replay,
+            }
+        )
+
+
+class _ServingAdapter(SlimeAdapter):
+    release = "slime v0.4.0"
+    #: That release, and main of 2026-12-29.
+    tested_commits = ("0b0c277d5b4cc66efc3b6db269e2e5184e8f3b1e", "d07f0eb18a951beb0c6883d52d00d19fae854685")
+    targets = ServingTargets
+    refusals = dict.fromkeys((Feature.AHEAD, Feature.OPEN_SAMPLES), "the adapter for slime v0.4.0 does not have that")
+    data_sources = ("slime.data.data_source.",)
+    #: A Hugging Face model, or slime's pointer to a branch.
+    model_files = ("config.json", "rollout/current.json")
+
+    def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
+        parsed = parse()  # The script may ask for slime's restore plan too.
+        return parsed[0] if isinstance(parsed, tuple) else parsed, parsed
+
+    def validated_options(self, given: Namespace, result: Any) -> Namespace:
+        copied: Namespace = result[0]
+        return copied
+
+    def use_servers(self, args: Namespace) -> None:
+        from trainer_hooks.frameworks.slime_0_4.serving_cluster import use_servers
+
+        use_servers(args)
+
+    def use_trainer_cells(self, args: Namespace) -> None:
+        from trainer_hooks.frameworks.slime_0_4.startup import use_trainer_cells
+
+        use_trainer_cells(args)
+
+
+def _group_problems(args: Namespace) -> Iterable[str]:
+    """Yield one message for each unsupported setting in --sglang-config."""
+    from slime.backends.sglang_utils.sglang_config import SglangConfig
+
+    for model in SglangConfig.from_yaml(args.sglang_config).models:
+        model.resolve(args)
+        for group in model.server_groups:
+            group.overrides = {name.replace("-", "_"): value for name, value in group.overrides.items()}
+            yield from (f"{model.name}: {line}" for line in group_problems(args, group))
+            if args.colocate and (size := group.overrides.get("ep_size", 1)) > 1:
+                yield f"{model.name}: ep_size {size}: each rank would get some experts only; leave it out"
+
+
+ADAPTER = _ServingAdapter()

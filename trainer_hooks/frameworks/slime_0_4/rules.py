@@ -1,0 +1,29 @@
+"""The options that our features reject only in slime."""
+
+from __future__ import annotations
+
+from trainer_hooks.frameworks.options.rules import (
+    CELLS,
+    LOW_MEMORY,
+    ROLLOUTS,
+    Rule,
+)
+
+RULES: dict[str, list[Rule]] = {
+    ROLLOUTS: [
+        Rule("--update-weight-mode", "Megatron servers do not accept weight deltas; use full", ("full",)),
+        Rule("--update-weight-local-checkpoint-dir", "cells read from --update-weight-disk-dir itself; leave it out"),
+        Rule("--update-weight-transport p2p", "it writes into SGLang's memory; use nccl"),
+    ],
+    LOW_MEMORY: [
+        Rule("--rollout-top-p", "the replay of top-p masks the logits; use 1", (1,)),
+        Rule("--use-score-centering", "it reads the logits of the top tokens; leave out one of the two options"),
+    ],
+    CELLS: [
+        Rule("--release-train", "trainer cells keep their processes; leave it out"),
+        Rule("--update-weight-mode delta", "any cell must be able to send the complete weights; use full"),
+        Rule("--rollout-data-transport nixl", "the driver splits batches; use object-store"),
+        Rule("--rollout-data-transport straw", "the driver splits batches; use object-store"),
+        Rule("--update-weight-transport p2p", "any cell may have to push to any engine; use nccl"),
+    ],
+}
