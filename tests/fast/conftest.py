@@ -43,7 +43,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_runtest_setup() -> None:
-    use_adapter(fake_framework.SLIME)  # An earlier test may have chosen another.
+    use_adapter(fake_framework.EITHER)  # An earlier test may have chosen another.
 
 
 def pytest_collection_finish() -> None:

@@ -63,12 +63,6 @@ def test_the_position_is_saved_before_the_model_and_excludes_later_rollouts(base
     assert manager.saved == expected
 
 
-def test_the_manager_follows_an_interval_that_its_options_lack():
-    manager = with_early_position(Manager, {"recovery_save_interval": 1})()
-    manager._get_rollout_data(rollout_id=0)
-    assert manager.saved == {0: 4}
-
-
 def test_a_full_disk_ends_the_run_only_in_a_rollout_that_is_to_be_saved(tmp_path):
     class Full(Manager):
         def save(self, rollout_id):

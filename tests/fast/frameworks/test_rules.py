@@ -95,7 +95,9 @@ def test_no_option_is_read_with_an_unchecked_default():
 @pytest.mark.parametrize(
     ("feature", "framework", "rule"), ALL_RULES, ids=lambda one: getattr(one, "flag", getattr(one, "package", one))
 )
-def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
+def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule, monkeypatch):
+    monkeypatch.setattr(rules, "RULES", {})
+
     def problems(value):
         # These options meet the condition of every rule.
         others = dict(colocate=False, debug_train_only=False, num_trainer_cells=2, context_parallel_size=2)
@@ -104,7 +106,7 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
         others |= dict(actor_num_nodes=1, actor_num_gpus_per_node=4)
         others["fp8"] = rule.name == "fp8_recipe"
         args = Namespace(**others | {"update_weight_transport": "disk", rule.name: value})
-        use_adapter(framework if rule in framework.rules.get(feature, ()) else faked(framework, rules={}))
+        use_adapter(faked(framework, rules={feature: [rule]}))
         return rule_problems(args, feature)
 
     rejected = rule.flag.partition(" ")[2]

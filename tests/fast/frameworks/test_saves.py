@@ -7,15 +7,18 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from fake_framework import SLIME, faked, table
 from train_groups import PATIENT, group_of
 
 from trainer_hooks.cells.supervision import save_watch
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.events.log import read_events
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints import record
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.rank import hooks
+from trainer_hooks.frameworks.targets import Target
 
 
 def finish_checkpoint(directory, rollout):
@@ -59,12 +62,13 @@ def test_an_asynchronous_save_is_repeated_when_its_cell_dies(tmp_path):
 @pytest.mark.parametrize("awaits_heal", [False, True])
 def test_a_replacement_loads_no_checkpoint(awaits_heal, monkeypatch):
     loads = []
-    model = SimpleNamespace(
-        __package__="framework", load_checkpoint=lambda: loads.append("model"), save_checkpoint=print
-    )
+    model = SimpleNamespace(load_checkpoint=lambda: loads.append("model"), save_checkpoint=print)
     actor = SimpleNamespace(load_checkpoint=lambda: loads.append("reference"))
-    monkeypatch.setitem(sys.modules, "framework", SimpleNamespace(actor=actor))
-    hooks._checkpoints(SimpleNamespace(loads_frozen_weights=False, awaits_heal=awaits_heal), model)
+    monkeypatch.setitem(sys.modules, "fake_model", model)
+    monkeypatch.setitem(sys.modules, "fake_actor", actor)
+    rows = {name: Target("fake_model", name) for name in ("load_checkpoint", "save_checkpoint")}
+    use_adapter(faked(SLIME, targets=table(**rows, load_other_checkpoint=Target("fake_actor", "load_checkpoint"))))
+    hooks._checkpoints(SimpleNamespace(loads_frozen_weights=False, awaits_heal=awaits_heal))
     model.load_checkpoint()
     actor.load_checkpoint()
     assert loads == ([] if awaits_heal else ["model", "reference"])

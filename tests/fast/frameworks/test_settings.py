@@ -2,8 +2,8 @@
 
 import importlib
 import sys
-from types import SimpleNamespace
 
+import fake_framework
 import pytest
 
 from trainer_hooks.frameworks.settings import load_function
@@ -22,7 +22,7 @@ def modules(tmp_path, monkeypatch):
         (tmp_path / name).write_text("def found(): return 7\nclass Holder: method = staticmethod(found)\n")
     (tmp_path / "own_package/broken.py").write_text("import an_absent_dependency\n")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setitem(sys.modules, "miles.utils.misc", SimpleNamespace(load_function=frameworks_loader))
+    monkeypatch.setattr(fake_framework, "load_function", frameworks_loader)
     yield
     for name in [name for name in sys.modules if name.startswith(("own_hooks", "own_package", "own-examples"))]:
         del sys.modules[name]

@@ -77,9 +77,7 @@ def test_one_server_of_ours_is_enough_and_is_asked_once(placement_group, monkeyp
 @pytest.mark.parametrize("replies", [[SGLANG], [None, SGLANG], [httpx.Response(404)]])
 def test_another_engine_ends_the_run(placement_group, monkeypatch, replies):
     start(monkeypatch, replies)
-    with pytest.raises(
-        ConfigError, match="this fake 1.0 has started SGLang or another engine at http://worker.*fake v0.9"
-    ):
+    with pytest.raises(ConfigError, match="this fake has started SGLang or another engine at http://worker.*fake v0.9"):
         update()
 
 

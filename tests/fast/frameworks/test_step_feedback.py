@@ -43,7 +43,7 @@ def run(monkeypatch, caplog):
 
     def train(batches, **given):
         args = Namespace(**STOCK | given)
-        Settings(args).framework, Settings(args).supports_lean_steps = "slime", True
+        Settings(args).supports_lean_steps = True
         omissions = Omissions(args, "actor", list)
         omissions.check_model()
         feedback, rows, messages = StepFeedback(args, omissions, list), [], []

@@ -1,6 +1,6 @@
 """The real adapters for tests without a framework, whose hand-made options name only what matters to them.
 
-Importing this module makes `SLIME` the adapter of the process. Every other option reads as None.
+Importing this module makes `EITHER` the adapter of the process. Every other option reads as None.
 """
 
 import copy
@@ -23,6 +23,10 @@ def allocate_train_group(args, role):
     return args
 
 
+def create_training_models():
+    """Stand for the function that completes the framework's start."""
+
+
 def table(base=Targets, **rows):
     """Return a table with these rows. Those of `base` are no longer needed by any feature."""
     inherited = {name: getattr(base, name) for name in dir(base) if not name.startswith("_")}
@@ -31,6 +35,7 @@ def table(base=Targets, **rows):
         row.features = ()
     own = {
         "load_function": Target(__name__, "load_function"),
+        "complete_start": Target(__name__, "create_training_models"),
         "validate_args": Target(__name__, "validate_args"),
         "allocate_train_group": Target(__name__, "allocate_train_group"),
     }
@@ -48,4 +53,18 @@ SLIME = faked(adapter_of("slime", 0, 4))
 OLDER_SLIME = faked(adapter_of("slime", 0, 3))
 MILES = faked(adapter_of("miles", 0, 1))
 ADAPTERS = {"slime": SLIME, "miles": MILES}
-use_adapter(SLIME)
+
+
+def _owner_of(args):
+    return MILES if "critic_save" in vars(args) else SLIME
+
+
+#: For tests of shared code, whose options may be of either framework.
+EITHER = faked(
+    SLIME,
+    data_sources=OLDER_SLIME.data_sources + SLIME.data_sources + MILES.data_sources,
+    rollout_functions=SLIME.rollout_functions + MILES.rollout_functions,
+    role_options=lambda args, role: _owner_of(args).role_options(args, role),
+    set_critic_directories=lambda args, *directories: _owner_of(args).set_critic_directories(args, *directories),
+)
+use_adapter(EITHER)

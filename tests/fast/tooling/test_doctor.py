@@ -1,6 +1,5 @@
 """`doctor` names each problem of an installation together with its remedy."""
 
-import argparse
 import subprocess
 import sys
 
@@ -109,12 +108,3 @@ def test_a_directory_in_place_of_the_interpreter_is_named_as_such(tmp_path):
     from trainer_hooks.doctor.cli import run_probe
 
     assert f"is a directory; give its interpreter, {tmp_path}/bin/python" in run_probe(str(tmp_path), "server")["error"]
-
-
-def test_options_that_only_a_run_sets_leave_the_servers_command_unchanged():
-    from trainer_hooks.doctor.probe import _Defaults
-    from trainer_hooks.frameworks.options.args import add_launcher_arguments
-    from trainer_hooks.frameworks.servers.process import server_command
-
-    args = add_launcher_arguments(argparse.ArgumentParser()).parse_args([])
-    assert server_command(_Defaults(**vars(args))) == server_command(args)

@@ -87,7 +87,7 @@ def _damaged_shards(checkpoint: Path, with_optimizer: bool) -> Iterator[str]:
 
 def _missing_adapter_states(checkpoint: Path) -> Iterator[str]:
     """Name the ranks' files that a LoRA checkpoint lacks."""
-    with contextlib.suppress(ValueError):  # `miles/lora_options.py` explains a damaged manifest.
+    with contextlib.suppress(ValueError):  # The adapter explains a damaged manifest.
         for rank in range(len(adapters.read_manifest(checkpoint)["digests"])):
             file = adapters.state_file(checkpoint, rank)
             if file.parent.name not in os.listdir(checkpoint) or file.name not in os.listdir(file.parent):

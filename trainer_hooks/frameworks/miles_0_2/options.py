@@ -82,7 +82,7 @@ def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> lis
     messages = common_problems(args)
     masks = hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0)
     options = view(args)
-    if (masks or vars(args).get("rollout_top_logprobs_num")) and not adapter().has_own_router(args):
+    if (masks or options["rollout_top_logprobs_num"]) and not adapter().has_own_router(args):
         logger.warning(
             "sglang-router 0.3.2 drops requests for sampling masks and flat top logprobs; add --use-miles-router"
         )

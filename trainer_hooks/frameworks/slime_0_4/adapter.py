@@ -57,7 +57,7 @@ class SlimeAdapter(Adapter):
         submit_by_shell(self.targets.exec_command, options)
 
     def role_options(self, args: Namespace, role: str) -> Namespace:
-        if not args.megatron_config_path:
+        if not view(args).megatron_config_path:
             return copy.copy(args)
         options: Namespace = self.targets.role_options.get()(args, args.megatron_config_path, role=role)
         return options
