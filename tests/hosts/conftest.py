@@ -22,6 +22,7 @@ from tests.chaos.testbed import no_gpu  # noqa: E402
 
 #: What the mark `only` can name.
 TARGETS = ("slime", "miles", *RELEASES)
+collect_ignore = ["lora", "miles_only"] if no_gpu.FRAMEWORK == "slime" else []  # They import Miles.
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

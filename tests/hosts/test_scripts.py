@@ -9,7 +9,7 @@ import pytest
 import torch
 from framework_modules import framework_module
 from script_plans import plan_of
-from scripts import INT4, LAUNCHER, alone, examples, page, submitted
+from scripts import INT4, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
 from tests.chaos.testbed.no_gpu import FRAMEWORK
@@ -31,7 +31,7 @@ def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
     path, *words = STARTER
     ours = ["--rollout-backend", "megatron", "--num-trainer-cells", "2"]
     command = alone(submitted, ROOT / path, [*words, "--", *ours], ROOT, tmp_path)
-    assert command[:3] == ["python3", "-m", LAUNCHER.__name__] and command[3].endswith("train.py")
+    assert command[:3] == ["python3", "-m", f"trainer_hooks.{FRAMEWORK}"] and command[3].endswith("train.py")
     assert "--hf-checkpoint" in command and " ".join(ours) in " ".join(command)
 
 

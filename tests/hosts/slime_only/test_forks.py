@@ -1,11 +1,14 @@
 """On a fork that changes the training step, the plugin trains the weights of that fork alone."""
 
+import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from framework_modules import framework_module
 from slime_forks import CHANGES, copy_of, insert, make_fork
-from survey_trees import run_cases
 
 from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import differing_files
@@ -27,6 +30,16 @@ OMISSIONS = {
 }
 HEALS = ("--entropy-step 0.1", "--nll-warm-up 0.1")
 EQUAL = 1e-6
+
+
+def run_cases(tree, cases):
+    """Return the results of `tree_cases.py`, with the framework in the directory `tree`."""
+    (file := tree / "cases.json").write_text(json.dumps(cases))
+    environment = os.environ | {"PYTHONPATH": f"{tree}{os.pathsep}{os.environ['PYTHONPATH']}"}
+    command = [sys.executable, Path(__file__).parents[1] / "support/tree_cases.py", file]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=1500)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return json.loads(done.stdout.splitlines()[-1])
 
 
 @pytest.mark.parametrize("change", CHANGES)
