@@ -64,7 +64,8 @@ class Target:
 
     @property
     def name(self) -> str:
-        return next((name for name in self._names if hasattr(self.owner, name)), self._names[0])
+        usual, *others = self._names
+        return next((name for name in others if not hasattr(self.owner, usual) and hasattr(self.owner, name)), usual)
 
     def get(self) -> Any:
         """Return what the name refers to now."""

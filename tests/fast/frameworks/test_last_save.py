@@ -28,7 +28,7 @@ class Group:
         self.role, self.args, self._calls, self.saver = role, args, calls, self
         self.trained, self.latest, self.pending = 4, 1, None
         self.is_within_rollout, self.is_finite, self.prunes = False, True, True
-        self.takes, self.gets_gpus = 0, True
+        self.takes = 0
         self.run = SimpleNamespace(trainers=threading.RLock())
         self.timeouts = SimpleNamespace(progress_s=1.0)
 
@@ -38,7 +38,6 @@ class Group:
 
     def take_gpus_from_servers(self):
         self.takes += 1
-        return self.gets_gpus
 
     def has_finite_weights(self):
         return self.is_finite
@@ -125,7 +124,6 @@ def test_every_end_leads_to_a_save_unless_the_cells_or_their_weights_are_lost(mo
         (dict(data_source_path="own.Source"), [], "custom --data-source-path"),  # The file may be an earlier launch's.
         (dict(data_source_path="own.Source", rollout_global_dataset=False), [("actor", 4), ("critic", 4)], ""),
         (dict(data_source_path="slime.data.data_source.RolloutDataSource"), [("actor", 4), ("critic", 4)], ""),
-        (dict(actor={"gets_gpus": False}), [], "servers outlive their rollout manager"),
         (dict(actor={"save": lambda *_, **__: 1 / 0}), [], "ZeroDivisionError"),
     ],
 )

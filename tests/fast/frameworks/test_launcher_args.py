@@ -11,7 +11,7 @@ import types
 from argparse import Namespace
 
 import pytest
-from fake_framework import MILES, SLIME, faked, table
+from fake_framework import EITHER, MILES, SLIME, faked, table
 from saving_runs import Script
 
 from megatron_rollout.config.flags import ConfigError
@@ -172,7 +172,7 @@ def test_unsupported_rollout_options_are_rejected_together(checkpoints, monkeypa
     wrong |= dict(multimodal_keys={"image": "images"}, rollout_http_token="secret")
     found = problems_in(MILES, host_args(checkpoints["qwen3"], **wrong))
     assert [line.split()[0].strip(":") for line in found] == [
-        "--use-distributed-post", "--sglang-dp-size", "--multimodal-keys", "--update-weight-transfer-mode", "--multi-lora",
+        "--use-distributed-post", "--sglang-dp-size", "--update-weight-transfer-mode", "--multi-lora", "--multimodal-keys",
     ]  # fmt: skip
     assert problems_in(MILES, host_args(checkpoints["qwen3"])) == []
     wrong = dict(update_weight_mode="delta", rollout_top_p=0.9, update_weight_local_checkpoint_dir="/nvme")
@@ -451,7 +451,7 @@ def test_slime_0_4_refuses_a_resume_without_its_dataset_position(tmp_path, monke
 
     def prepare_as_in_0_4(args):
         del args.rollout_global_dataset
-        use_adapter(faked(SLIME, absent_option=lambda args, name: SLIME.absent_options.get(name)))
+        use_adapter(faked(EITHER, absent_option=lambda args, name: SLIME.absent_options.get(name)))
         return prepare_resume(args)
 
     monkeypatch.setattr(resume, "prepare_resume", prepare_as_in_0_4)

@@ -11,6 +11,7 @@ from fake_framework import SLIME, faked, table
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.launcher import launch as launcher
+from trainer_hooks.frameworks.launcher.usage import answer
 from trainer_hooks.frameworks.targets import Target
 
 
@@ -36,7 +37,8 @@ def launch(tmp_path, monkeypatch):
         module.parse_args = parse_args
         targets = table(parse_args=Target("fake_host", "parse_args"))
         framework = faked(SLIME, package="fake", targets=targets, parsers=lambda: None if strict else [])
-        launcher.launch(framework, ["train.py", *options.split()])
+        if not answer("fake", words := ["train.py", *options.split()]):
+            launcher.launch(framework, words)
 
     return run
 

@@ -16,7 +16,7 @@ from test_lean_steps import options
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.heartbeat import HEARTBEAT_FILE
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.adapter import use_adapter
+from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
@@ -83,6 +83,7 @@ def test_explicit_options_win_and_the_others_keep_their_order(expand):
     assert (given_directories("--num-trainer-cells"), given_directories("--save-interval")) == (["2"], ["5"])
     expand("")
     assert (last("--num-trainer-cells"), last("--save-interval")) == ("1", str(ONLY_AT_THE_END))
+    use_adapter(ADAPTERS["miles"])
     expand("--use-fault-tolerance --ft-components train rollout")
     assert last("--num-trainer-cells") is None
 
@@ -215,7 +216,10 @@ def test_the_plan_of_a_resume_changes_no_file(tmp_path):
 
 
 def test_values_that_the_ranks_derive_are_no_changes():
-    given = dict(lr=1.0, num_rollout=10, rollout_batch_size=4, n_samples_per_prompt=4, global_batch_size=8)
+    use_adapter(adapter_of("slime", 0, 4))
+    given = dict(
+        use_critic=False, lr=1.0, num_rollout=10, rollout_batch_size=4, n_samples_per_prompt=4, global_batch_size=8
+    )
     given |= dict(critic_lr=1.0, weight_decay_incr_style="constant", start_weight_decay=0.1)
     described = [describe_optimizer(SimpleNamespace(**given, lr_decay_iters=steps)) for steps in (None, 20, 30)]
     assert described[0] == described[1] != described[2]

@@ -394,17 +394,16 @@ class FrameworkCells:
         """Ask one live cell whether its weights are free of NaN and infinity. The timeout is that of a training step."""
         return all(self.cells.on_one(_remote_call("has_finite_weights"), self.timeouts.progress_s)[1])
 
-    def take_gpus_from_servers(self) -> bool:
-        """Kill colocated servers and their rollout manager to free the trainer's GPU memory. Return whether it is free."""
+    def take_gpus_from_servers(self) -> None:
+        """Kill colocated servers and their rollout manager to free the trainer's GPU memory."""
         if self._manager is None or not view(self.args).colocate or view(self.args).debug_train_only:
-            return True
+            return
         if self.run.stopped_after in ("train", "save"):  # The script has not woken the servers yet.
-            return True
+            return
         if self.run.pool is not None:
             self.run.pool.close()
         ray.kill(self._manager, no_restart=True)
         time.sleep(self.timeouts.kill_s)  # Only the manager knew the servers' processes.
-        return True
 
     def export_hf(self, rollout_id: int, path: str) -> None:
         """Let one cell export the model in the Hugging Face format. Only Miles' actors have this method."""

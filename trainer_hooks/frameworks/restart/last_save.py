@@ -87,9 +87,8 @@ def _save_roles(actor: SavingCells, rollout: int) -> None:
 
 
 def _prepare(actor: SavingCells, groups: list[SavingCells]) -> None:
-    """Free the GPUs for the cells' last save, and raise CannotSave if that fails or their weights are not finite."""
-    if not actor.take_gpus_from_servers():
-        raise CannotSave("the colocated servers outlive their rollout manager, and keep the GPUs' memory")
+    """Free the GPUs for the cells' last save, and raise CannotSave if their weights are not finite."""
+    actor.take_gpus_from_servers()
     if len(groups) > 1 and view(actor.args).offload_train:  # The roles take turns on the same GPUs.
         for group in groups:
             group.offload()

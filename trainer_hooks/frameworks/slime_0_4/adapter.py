@@ -95,16 +95,17 @@ class SlimeAdapter(Adapter):
 
     def needing_old_logprobs(self, args: Namespace) -> list[str]:
         """Return the options with which slime does not reuse the training pass's logprobs on its own."""
+        options = view(args)
         steps = args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
         return given_flags(
             {
-                "--num-steps-per-rollout" if args.num_steps_per_rollout else "--global-batch-size": steps > 1,
+                "--num-steps-per-rollout" if options.num_steps_per_rollout else "--global-batch-size": steps > 1,
                 "--loss-type": args.loss_type != "policy_loss",
                 "--kl-coef": args.kl_coef,
                 "--get-mismatch-metrics": args.get_mismatch_metrics,
                 f"--advantage-estimator {args.advantage_estimator}": args.advantage_estimator in ("ppo", "gspo"),
-                "--keep-old-actor": view(args).keep_old_actor,
-                "--use-opd": args.use_opd,
+                "--keep-old-actor": options.keep_old_actor,
+                "--use-opd": options["use_opd"],
                 "--use-routing-replay": args.use_routing_replay and not args.use_rollout_routing_replay,
             }
         )

@@ -459,7 +459,6 @@ class Cells(UpdatingCells):
     def take_gpus_from_servers(self):
         if self.args.colocate and self.run.pool is not None:
             self.run.pool.close()
-        return True
 
     def _sender(self):
         return Pushes(self, self._world.plan.independent_senders)
