@@ -43,12 +43,14 @@ class WrittenRun(WrittenLog):
         self.metrics, self._rng = MetricsWriter(directory), random.Random(1)
         self._incarnations, self._quorum, self._version = [0] * cells, 0, 0
 
-    def start(self, start_s=30.0, warm_up_steps=0):
+    def start(self, start_s=30.0, warm_up_steps=0, restored=None):
         counts = dict(trainer_cells=len(self.cells), rollout_cells=len(self.cells))
         self.say("run_started", run="demo", **counts, checksums=False, resumed=self._quorum > 0, model="tiny")
         self.now += start_s
         for cell in self.cells:
             self.say("heal", cell=cell, incarnation=self._incarnations[cell], source=None, version=self._version)
+        if restored:
+            self.say("restored", **restored)
         self._regroup(self.cells)
         for index in range(warm_up_steps):
             self._step(-1, index, [], 0.3)
@@ -102,6 +104,20 @@ class WrittenRun(WrittenLog):
 
         ids = range(rollout * self.samples, (rollout + 1) * self.samples)
         store_samples(self.directory / "samples", rollout, [line(index) for index in ids])
+
+    def save(self):
+        """Log a checkpoint of the last rollout, and return the fields with which `restored` names it."""
+        fields = dict(checkpoint=f"rollout-{self.next - 1}", steps={"actor": [self.next - 1, 1]}, version=self._version)
+        self.say("checkpoint", **fields)
+        return fields
+
+    def resume(self, checkpoint, pause_s):
+        """Start the next launch after a pause, from what `save` has returned."""
+        self.now += pause_s
+        lost = list(range(first := checkpoint["steps"]["actor"][0] + 1, self.next + 1))
+        self._incarnations = [incarnation + 1 for incarnation in self._incarnations]
+        self.start(restored=dict(checkpoint, lost_rollouts=lost))
+        self.next = first
 
     def finish(self):
         self.say("run_finished", rollouts=self.next)

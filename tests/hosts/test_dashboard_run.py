@@ -41,11 +41,17 @@ def test_a_run_is_killed_rolls_back_and_fails(tmp_path, monkeypatch):
             run.driver.kill()
             run.driver.wait()
             hold.unlink()
+            browser.wait_for_text("#stale", "To see its state, run: megatron-rollout view /")
             with served(run.directory) as server:
                 browser.open(server.url)
                 browser.wait_for_text("#state", "silent")
                 assert "heartbeat has stopped" in browser.text("#status") and "| silent since" in run_page(
                     run.directory
+                )
+                left = "Its training up to rollout 1 is saved. Its training of rollout 2 is lost."
+                assert left in browser.text("#status") and left in browser.text("#failures")
+                assert browser.text("#failures").startswith("run was killed") and "lost work" in browser.text(
+                    "#failures"
                 )
                 run.start()
                 assert run.driver.wait(LIMIT_S) == 1, run.log.read_text()[-4000:]
@@ -54,10 +60,14 @@ def test_a_run_is_killed_rolls_back_and_fails(tmp_path, monkeypatch):
                 assert browser.text("#state") == "failed" and "the error of a reward function" in browser.text(
                     "#status"
                 )
-                assert "rollouts trained 5 " in browser.text("#facts") and "trainer 0 ● ended" in browser.text("#cells")
+                assert "rollouts trained 5 " in browser.text("#facts") and "trainer cell 0 ● ended" in browser.text(
+                    "#cells"
+                )
                 failed, killed = browser.each("#failures li")
                 assert failed.startswith("run failed") and "KeyError" in failed
                 assert killed.startswith("run was killed") and "1 rollout rolled back" in killed and "cost " in killed
+                goodput = browser.text("#facts [data-key=goodput] dd")
+                assert f"| Goodput | {goodput}; failures cost " in run_page(run.directory)
                 assert browser.errors == []
         finally:
             run.driver.kill()

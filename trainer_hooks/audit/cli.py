@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from trainer_hooks.audit.report import audit
 from trainer_hooks.events.formats import UnsupportedFormat
+from trainer_hooks.events.ledger import plural
 from trainer_hooks.events.log import LogCorrupt, iter_events
 
 
@@ -51,5 +52,5 @@ def main(argv: Sequence[str] | None = None) -> int:
     if skipped := counts.pop("samples skipped", None):
         counts["samples committed"] += f" (including {skipped})"
     print("  ".join(counts.values()))
-    print(f"{options.log}: {f'{len(report.problems)} problem(s)' if report.problems else 'clean'}")
+    print(f"{options.log}: {plural(len(report.problems), 'problem') if report.problems else 'clean'}")
     return int(bool(report.problems))

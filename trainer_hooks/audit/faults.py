@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from trainer_hooks.audit.rules import Problems, Rules, cell_of
+from trainer_hooks.events.ledger import name_of
 from trainer_hooks.events.log import Event
 
 
@@ -41,7 +42,7 @@ class FaultRules(Rules):
                 continue
             death = next((d for d in unexplained if d.seq > fault.seq and cell_of(d) == cell_of(fault)), None)
             if death is None:
-                yield f"fault {name!r} should have killed {fault['side']} cell {fault['cell']}, which did not die"
+                yield f"fault {name!r} should have killed {name_of(cell_of(fault))}, which did not die"
             else:
                 unexplained.remove(death)
                 explained.append(death)
@@ -52,5 +53,4 @@ class FaultRules(Rules):
             if self.run.get("colocated") and colocated_death is not None:  # Both cells share their processes.
                 explained.remove(colocated_death)
                 continue
-            who = f"{death['side']} cell {death['cell']}"
-            yield f"event {death.seq}: {who} died ({death['cause']}) without an injected fault"
+            yield f"event {death.seq}: {name_of(cell_of(death))} died ({death['cause']}) without an injected fault"

@@ -6,6 +6,7 @@ from collections import Counter
 
 from trainer_hooks.audit.rules import CellKey, Problems, Rules, cell_of
 from trainer_hooks.cells.quorum import Attempt
+from trainer_hooks.events.ledger import name_of
 from trainer_hooks.events.log import Event
 
 
@@ -40,7 +41,7 @@ class MembershipRules(Rules):
             (members - before - self._healed, "joined the quorum without a heal"),
         ):
             for (_, cell), incarnation in sorted(processes):
-                yield f"{role} cell {cell} ({incarnation}) {problem}"
+                yield f"{name_of((role, cell))} ({incarnation}) {problem}"
         if left := before - members:
             self.counts["shrinks"] += len(left)
         self.on_committed(event)
@@ -60,7 +61,7 @@ class MembershipRules(Rules):
     def on_cell_dead(self, event: Event) -> Problems:
         process = cell_of(event), event["incarnation"]
         if process in self._dead:
-            yield f"{event['side']} cell {event['cell']} ({event['incarnation']}) dies a second time"
+            yield f"{name_of(cell_of(event))} ({event['incarnation']}) dies a second time"
         self._dead.add(process)
         self._gone.add(process)
 

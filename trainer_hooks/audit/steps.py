@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -46,6 +46,8 @@ class StepRules(Rules):
         #: Each accepted sample has the key of its batch in `_batches`. Keys start at 1.
         self._accepted = SampleTable("I")
         self._batches: dict[int, _Batch] = {}
+        #: By role: the batches that it has not been checked to have trained in full.
+        self._unchecked: dict[str, dict[int, _Batch]] = defaultdict(dict)
         #: How often each role has committed each sample.
         self._committed: dict[str, SampleTable] = defaultdict(lambda: SampleTable("B"))
         self._tries: dict[Attempt, _AttemptRecord] = {}
@@ -70,6 +72,8 @@ class StepRules(Rules):
         key, samples = self.counts["accepted"], event["samples"]
         uncommitted = dict.fromkeys(event["roles"], len(samples))
         self._batches[key] = _Batch(event["rollout_id"], self._lists.put(samples), uncommitted)
+        for role in uncommitted:
+            self._unchecked[role][key] = self._batches[key]
         for sample in samples:
             slot = slot_of(sample)
             if self._accepted[slot] in self._batches:
@@ -141,6 +145,32 @@ class StepRules(Rules):
             yield from self._commit(sample, step)
         self._steps[step.role][step.position] = self._lists.put(samples)
         tried.shards.clear()
+        yield from self._check_complete([step.role], step.rollout_id - 1)
+
+    def on_launch_ended(self, event: Event) -> Problems:
+        if (saved := event.get("saved")) is not None:
+            yield from self._check_complete(list(self._unchecked), saved)
+
+    def _check_complete(self, roles: Collection[str], last_rollout: int) -> Problems:
+        """Check that these roles have trained all samples up to `last_rollout`, which the run has left behind."""
+        passed = [
+            (key, role)
+            for role in roles
+            for key, batch in self._unchecked[role].items()
+            if batch.rollout_id <= last_rollout
+        ]
+        yield from self._report_missing([(self._unchecked[role].pop(key), role) for key, role in passed])
+
+    def _report_missing(self, batches: Sequence[tuple[_Batch, str]]) -> Problems:
+        missing = [
+            f"{sample!r} for {role}"
+            for batch, role in batches
+            if batch.uncommitted[role]
+            for sample in self._lists.get(batch.samples)
+            if not self._committed[role][slot_of(sample)]
+        ]
+        if missing:
+            yield f"accepted and not committed: {', '.join(missing[:5])} ({len(missing)} in all)"
 
     def _commit(self, sample: Any, step: Step) -> Problems:
         slot, committed = slot_of(sample), self._committed[step.role]
@@ -181,6 +211,8 @@ class StepRules(Rules):
                     if any(self._committed[role][slot_of(sample)] for role in batch.uncommitted):
                         yield f"rollout {batch.rollout_id} is lost, but its sample {sample!r} is committed"
                 del self._batches[key]
+                for unchecked in self._unchecked.values():
+                    unchecked.pop(key, None)
 
     def _go_back(self, role: str, at: Sequence[int] | None) -> None:
         """Roll back the steps of `role` after position `at`, including commit decisions that no cell survived to apply."""
@@ -191,10 +223,11 @@ class StepRules(Rules):
                 self.counts["samples skipped"] -= skipped
             committed = self._committed[role]
             for slot in map(slot_of, self._lists.get(self._steps[role].pop(position))):
-                count, batch = committed[slot], self._batches.get(self._accepted[slot])
+                count, batch = committed[slot], self._batches.get(key := self._accepted[slot])
                 committed[slot] = max(0, count - 1)
                 if count == 1 and batch and role in batch.uncommitted:
                     batch.uncommitted[role] += 1
+                    self._unchecked[role][key] = batch
         if at is not None:
             self._steps[role].setdefault(last, self._lists.put([]))  # The run may have begun in another log.
         for step in [s for s in self._promised if s.role == role and s.position > last]:
@@ -210,13 +243,6 @@ class StepRules(Rules):
             return
         for step, attempt in self._promised.items():
             yield f"{step} had a decision to commit ({attempt}) but was never committed"
-        missing = [
-            f"{sample!r} for {role}"
-            for batch in self._batches.values()
-            if any(batch.uncommitted.values())
-            for sample in self._lists.get(batch.samples)
-            for role in batch.uncommitted
-            if not self._committed[role][slot_of(sample)]
-        ]
-        if missing:
-            yield f"accepted and not committed: {', '.join(missing[:5])} ({len(missing)} in all)"
+        yield from self._report_missing(
+            [(batch, role) for role, batches in self._unchecked.items() for batch in batches.values()]
+        )

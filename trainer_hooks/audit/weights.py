@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from trainer_hooks.audit.rules import CellKey, Problems, Rules, cell_of
+from trainer_hooks.events.ledger import name_of
 from trainer_hooks.events.log import Event
 
 
@@ -23,7 +24,7 @@ class WeightRules(Rules):
 
     def on_weights(self, event: Event) -> Problems:
         model, version, checksum = event["model"], event["version"], event["checksum"]
-        who = f"{event['side']} cell {event['cell']}"
+        who = name_of(cell_of(event))
         first, expected = self._checksums.setdefault((model, version), (who, checksum))
         if checksum != expected:
             yield f"{model} version {version}: {who} has checksum {checksum}, {first} has {expected}"
@@ -37,7 +38,7 @@ class WeightRules(Rules):
         if event["ok"] and self.run.get("checksums", True):
             for cell in (("actor", event["trainer_cell"]), ("rollout", event["rollout_cell"])):
                 if self._reported.get(cell, -1) not in (version, None):
-                    self._unproven[cell] = f"{cell[0]} cell {cell[1]} did not report its weights of version {version}"
+                    self._unproven[cell] = f"{name_of(cell)} did not report its weights of version {version}"
 
     def on_cell_dead(self, event: Event) -> None:
         """Stop expecting a checksum from a cell that has died or was suspended."""

@@ -34,6 +34,17 @@ def owner_of(fields: Mapping[str, Any]) -> Owner:
     return fields.get("role", "actor"), fields["cell"]
 
 
+def name_of(owner: Owner) -> str:
+    """Return what the dashboard and the audit call a cell or server."""
+    role, index = owner
+    return f"server {index}" if role == "rollout" else f"{'trainer' if role == 'actor' else role} cell {index}"
+
+
+def plural(count: int, noun: str) -> str:
+    """Return a count with its noun, as in "1 failure" and "2 failures"."""
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
 def _place_in(event: Event) -> GpuSet:
     return frozenset(map(tuple, event.get("places", ())))
 
@@ -72,8 +83,8 @@ class Record:
 
     def describe(self, now: float) -> str:
         attempts = self.failed_attempts
-        service = f"{self.failures - attempts} failure(s) in {self.service_s(now) / 3600:.1f} h of service"
-        return service + (f", and {attempts} failed start(s) or link(s)" if attempts else "")
+        service = f"{plural(self.failures - attempts, 'failure')} in {self.service_s(now) / 3600:.1f} h of service"
+        return service + (f", and {plural(attempts, 'failed attempt')} to start or connect" if attempts else "")
 
 
 class Ledger:
@@ -205,8 +216,8 @@ class Ledger:
     def describe(self) -> list[str]:
         """For each cell or server that has ever failed, return one line per GPU set that it used, most failures first."""
         entries = [
-            (record, f"{record.gpus}, under {role} cell {cell}: {record.describe(self.now)}")
-            for (role, cell), records in sorted(self.records.items())
+            (record, f"{record.gpus}, under {name_of(owner)}: {record.describe(self.now)}")
+            for owner, records in sorted(self.records.items())
             if any(record.failures for record in records.values())
             for record in records.values()
         ]

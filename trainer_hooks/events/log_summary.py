@@ -16,6 +16,7 @@ import orjson
 
 from trainer_hooks.events.formats import UnsupportedFormat
 from trainer_hooks.events.log import Event, LogCorrupt, LogReader, kind_of
+from trainer_hooks.events.lost_time import PARTS, Account
 from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.events.run_state import PER_CELL_KINDS, RunState
 
@@ -79,29 +80,31 @@ class LogSummary:
                 self._problem = str(error)
         return 1.0
 
-    def since(self, start: int) -> dict[str, Any]:
-        """Return these entries.
+    def since(self, start: int, *, is_killed: bool) -> dict[str, Any]:
+        """Return these entries. If the driver `is_killed`, that is a failure whose `seq` is `count`.
 
         - `events`: The condensed events from the `seq` `start` on.
         - `id`: A string that changes when another run's log replaces this one.
         - `count`: The number of events that have been read.
         - `timeline_from`: The time before which per-cell events were dropped, or 0.
         - `health`: The current values of `RunHealth.metrics`.
-        - `costs`: Those of `RunHealth.costs`, as [seq, seconds].
+        - `account`: The attributes of `Account`, with the `periods` of the timeline and the names of the `parts`. Its
+          mappings are lists of pairs, and its ranges are [start, stop].
         - `excluded`: The lines of `RunHealth.describe_exclusions`.
         - `places`: The failures of each GPU set, from `Ledger.describe`.
         - `problem`: Why the rest of the log cannot be read, or "".
         """
         kept = self._kept[bisect.bisect_left(self._kept, start, key=itemgetter("seq")) :]
         timeline = takewhile(lambda entry: entry[0] >= start, reversed(self._timeline))
-        has_dropped = len(self._timeline) == TIMELINE_EVENTS
+        timeline_from = _record(self._timeline[0][1])["time"] if len(self._timeline) == TIMELINE_EVENTS else 0
+        account = self._health.account(self._reader.count if is_killed and not self._problem else None)
         return {
             "events": sorted(kept + [_record(event) for _, event in timeline], key=itemgetter("seq")),
             "id": self._start.hex(),
             "count": self._reader.count,
-            "timeline_from": _record(self._timeline[0][1])["time"] if has_dropped else 0,
+            "timeline_from": timeline_from,
             "health": self._health.metrics(),
-            "costs": list(self._health.costs().items()),
+            "account": _account_record(account, timeline_from),
             "excluded": self._health.describe_exclusions(),
             "places": self._health.ledger.describe(),
             "problem": self._problem,
@@ -138,6 +141,19 @@ class LogSummary:
             self._serving.clear()
         elif event.get("side") == "rollout":
             self._serving.discard(event["cell"])
+
+
+def _account_record(account: Account, since: float) -> dict[str, Any]:
+    return {
+        "elapsed_s": account.elapsed_s,
+        "lost_s": account.lost_s,
+        "goodput": account.goodput,
+        "costs": [(cause, {part: round(s, 4) for part, s in parts.items()}) for cause, parts in account.costs.items()],
+        "lost_rollouts": [(cause, (lost.start, lost.stop)) for cause, lost in account.lost_rollouts.items()],
+        "unsaved": (account.unsaved.start, account.unsaved.stop),
+        "periods": account.periods(since),
+        "parts": PARTS,
+    }
 
 
 def _record(event: Event | bytes) -> dict[str, Any]:

@@ -45,6 +45,11 @@ class State:
     generating_since: float | None = None
 
     @property
+    def is_killed(self) -> bool:
+        """Whether the driver's heartbeat has stopped without a logged end."""
+        return self.is_alive is False
+
+    @property
     def is_under_way(self) -> bool:
         """Whether further events are expected."""
         return self.name in ("starting", "running")

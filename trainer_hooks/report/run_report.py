@@ -22,7 +22,9 @@ from trainer_hooks.audit.report import Auditor
 from trainer_hooks.cells.supervision.health import DeathKind
 from trainer_hooks.events.heartbeat import last_beat
 from trainer_hooks.events.log import Event, iter_events
+from trainer_hooks.events.lost_time import PARTS, Account
 from trainer_hooks.events.metrics_file import MetricsReader, Row, is_evaluation, supersede
+from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.events.run_state import RunState, State
 from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME, SHARE
@@ -64,7 +66,6 @@ _CURVES = {
     "rollout/reward": "Reward",
     "train/train_rollout_logprob_abs_diff": "Logprob difference",
     SHARE: "Fraction of tokens without an advantage",
-    "perf/goodput": "Goodput",
 }
 
 
@@ -142,7 +143,7 @@ def markdown_table(rows: Sequence[Sequence[object]]) -> list[str]:
     return [f"| {' | '.join(map(str, row))} |" for row in (rows[0], ["---"] * len(rows[0]), *rows[1:])]
 
 
-def _describe_state(state: State) -> str:
+def _describe_state(state: State, unsaved: range) -> str:
     """Return the state with the fixed names in its cause. The whole cause may hold anything, so it goes to stderr."""
     text: str = state.name
     if state.name == "silent":
@@ -152,26 +153,41 @@ def _describe_state(state: State) -> str:
         names = _NAMES_IN_CAUSE.findall(state.cause) + [phrase for phrase in _PHRASES if phrase in state.cause]
         cause = ", ".join(dict.fromkeys(names)) or "another cause"
         text += f" ({cause})" if state.name in ("stopped", "failed") else f" (restarting after {cause})"
-    if state.unsaved:
-        return f"{text}, and its training since the last checkpoint is lost"
-    return text if state.saved is None else f"{text}, and saved up to rollout {state.saved}"
+    if unsaved and (state.unsaved or state.is_killed or (state.cause and state.name != "stopped")):
+        saved = f"saved up to rollout {unsaved.start - 1}" if unsaved.start else "saved nothing"
+        lost = f"rollouts {unsaved[0]} to {unsaved[-1]}" if len(unsaved) > 1 else f"rollout {unsaved[0]}"
+        return f"{text}, {saved}, and lost its training of {lost}"
+    saved_up_to = unsaved.start - 1 if state.is_killed and unsaved.start else state.saved
+    return text if saved_up_to is None else f"{text}, and saved up to rollout {saved_up_to}"
+
+
+def _describe_goodput(account: Account) -> str:
+    parts = {name: sum(cost.get(part, 0.0) for cost in account.costs.values()) for part, name in PARTS.items()}
+    listed = ", ".join(f"{name} {seconds:.1f} s" for name, seconds in parts.items() if seconds >= 0.05)
+    text = f"{account.goodput:.1%}; failures cost {account.lost_s:z.1f} s of {account.elapsed_s:.1f} s"
+    return f"{text} ({listed})" if listed else text
 
 
 def _findings(run: Path) -> Iterator[tuple[str, str]]:
     deaths: list[Event] = []
     counts: Counter[str] = Counter()
-    run_state, auditor = RunState(), Auditor()
+    run_state, health, auditor = RunState(), RunHealth(), Auditor()
     for event in iter_events(run / "events.jsonl"):  # A long run's log need not fit in memory.
         deaths += [event] * (event.kind in DEATHS)
         counts[event.kind] += 1
         run_state.see(event)
+        health.see(event)
         auditor.see(event)
     if (state := run_state.at(time.time(), last_beat(run))) is None:
         raise ValueError("events.jsonl has no event")
+    account = health.account(counts.total() if state.is_killed else None)
     rows = _rollout_rows(metrics := MetricsReader(run))
     if counts["restored"]:  # The file keeps the rollouts that were rolled back until they are trained again.
         rows = [row for row in rows if row["rollout_id"] < state.rollouts]
-    yield "Progress", f"{_describe_state(state)}; launches: {counts['run_started']}, rollouts: {state.rollouts}"
+    yield (
+        "Progress",
+        f"{_describe_state(state, account.unsaved)}; launches: {counts['run_started']}, rollouts: {state.rollouts}",
+    )
     verdict = verdict_of(auditor, counts.total(), is_under_way=state.is_under_way)
     problems = f"**problems: {verdict.problems}**; `megatron-rollout audit` lists them"
     yield "Audit", problems if verdict.problems else "clean"
@@ -179,6 +195,8 @@ def _findings(run: Path) -> Iterator[tuple[str, str]]:
     if metrics.broken_lines:
         yield "Metrics", f"**damaged lines: {len(metrics.broken_lines)}**; the figures below lack them"
     yield "Deaths", describe_deaths(deaths) or "none"
+    if account.elapsed_s:
+        yield "Goodput", _describe_goodput(account)
     yield "Lean steps", describe_lean_steps(rows)
     for name, title in _CURVES.items():
         if values := [row[key] for row in rows for key in (name, name + OF_TRAINED) if row.get(key) is not None]:

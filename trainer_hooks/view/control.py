@@ -65,7 +65,7 @@ class ControlServer:
         self.token = secrets.token_urlsafe(24)
         self._faults, self._trainers, self._owner, self._facts = faults, trainers, owner, facts
         run = Path(args.output_dir)
-        self._feed = Feed(run)
+        self._feed = Feed(run, is_in_driver=True)
         served = [  # Starlette runs the read-only endpoints in its thread pool.
             *routes(self._feed, self.token),
             Route("/status", lambda request: JSONResponse(self.status())),

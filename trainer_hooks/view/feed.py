@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import threading
 import time
 from contextlib import suppress
@@ -24,10 +25,14 @@ class Feed:
     """Follows a run's files, and reads each line only once for all viewers. It is thread-safe.
 
     It starts no audit before the first refresh.
+
+    Args:
+        is_in_driver: Whether the run serves the page itself, so that the page loses its server when the run ends.
     """
 
-    def __init__(self, run: Path) -> None:
+    def __init__(self, run: Path, *, is_in_driver: bool = False) -> None:
         self.run = run
+        self._view_command = shlex.join(["megatron-rollout", "view", str(run.absolute())]) if is_in_driver else None
         self._lock = threading.Lock()
         self._audit: AuditProcess | None = None
         self._reset()
@@ -39,6 +44,7 @@ class Feed:
         those of `LogSummary.since`, and:
 
         - `directory`: The name of the run's directory.
+        - `view_command`: In the driver, the command that still shows the run after its end.
         - `now`: The time by this machine's clock.
         - `state`: The fields of the run's `State`, or null if it has no events.
         - `audit`: See `AuditProcess.latest`.
@@ -59,9 +65,10 @@ class Feed:
                 self._audit = AuditProcess(self._log.path)
             broken = self._metrics.broken_lines
             reply = {
-                **self._log.since(events),
+                **self._log.since(events, is_killed=state is not None and state.is_killed),
                 "progress": 1,
                 "directory": self.run.resolve().name,
+                "view_command": self._view_command,
                 "now": now,
                 "state": state and asdict(state),
                 "audit": state and self._audit and self._audit.latest(is_under_way=state.is_under_way),

@@ -38,7 +38,7 @@ def test_places_are_ordered_by_their_failures_per_hour_and_none_is_excluded_for_
     assert sorted("abc", key=lambda node: ledger.sort_key(place(node))) == ["c", "a", "b"]
     assert all(ledger.is_free(place(node)) and not ledger.avoids(place(node)) for node in "abc")
     assert ledger.describe() == [
-        f"GPU 0 of {node}, under actor cell 0: {count} failure(s) in 1.0 h of service"
+        f"GPU 0 of {node}, under trainer cell 0: {count} failure{'s' * (count != 1)} in 1.0 h of service"
         for node, count in (("b", 6), ("a", 2), ("c", 0))
     ]
     ledger.now = 25.5 * HOUR
@@ -61,7 +61,7 @@ def test_an_exclusion_is_listed_until_all_its_gpus_are_cleared():
 
 def test_failed_starts_are_listed_apart_from_deaths():
     ledger = Ledger([entry(time, "a", "failed") for time in range(6)])
-    assert ledger.describe()[0].endswith("0 failure(s) in 0.0 h of service, and 6 failed start(s) or link(s)")
+    assert ledger.describe()[0].endswith("0 failures in 0.0 h of service, and 6 failed attempts to start or connect")
 
 
 @pytest.mark.parametrize(("on_spare", "is_doubtful"), [(["serving"], True), (["failed", "serving"], False)])
@@ -76,7 +76,7 @@ def test_the_time_between_two_drivers_is_no_service_and_earlier_exclusions_are_p
     earlier_release = dict(side="trainer", cell=1, gpus="", cause="", places=[["z", 0]])
     events = [entry(0, "a", "serving"), *crashes("a", [HOUR]), Event(0, 2 * HOUR, "gpus_excluded", earlier_release)]
     ledger = Ledger([*events, Event(0, 9 * HOUR, "run_started", {})])
-    assert ledger.describe() == ["GPU 0 of a, under actor cell 0: 1 failure(s) in 2.0 h of service"]
+    assert ledger.describe() == ["GPU 0 of a, under trainer cell 0: 1 failure in 2.0 h of service"]
     assert ledger.excluded_gpus == place("z")
 
 

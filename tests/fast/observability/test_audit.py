@@ -222,7 +222,7 @@ BROKEN: dict[str, tuple[Callable[[Events], None], str]] = {
     "weights differ": (lambda e: change(e, "weights", 1, checksum="other"), "version 1: trainer cell 1 has checksum"),
     "rollout weights differ": (
         lambda e: change(e, "weights", 3, checksum="other"),
-        "rollout cell 1 has checksum other",
+        "server 1 has checksum other",
     ),
     "unproved entry": (lambda e: drop(e, "weights", 6), "did not report|without having reported"),
     "refit back": (lambda e: change(e, "refit", 3, version=1), "back to version 1 after version 2"),

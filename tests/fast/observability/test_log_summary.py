@@ -97,8 +97,8 @@ def test_each_place_of_a_cell_that_has_failed_is_listed(log, summary):
         named = dict(side="trainer", cell=cell, incarnation=1)
         log.append("place", **named, gpus=f"GPU 0 of {node}", places=[[node, 0]], outcome=outcome)
     assert read(summary)["places"] == [
-        "GPU 0 of b, under actor cell 1: 1 failure(s) in 0.0 h of service",
-        "GPU 0 of c, under actor cell 1: 0 failure(s) in 0.0 h of service, and 1 failed start(s) or link(s)",
+        "GPU 0 of b, under trainer cell 1: 1 failure in 0.0 h of service",
+        "GPU 0 of c, under trainer cell 1: 0 failures in 0.0 h of service, and 1 failed attempt to start or connect",
     ]
 
 

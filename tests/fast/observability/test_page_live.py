@@ -38,6 +38,7 @@ def test_a_live_run_rolls_back_and_is_stopped(tmp_path, browser, view):
         run.process.terminate()
         run.process.wait(LIMIT_S)
         browser.wait_for_text("#stale", "the server is unreachable")
+        assert browser.text("#stale").endswith(f"megatron-rollout view {tmp_path}")
     events = read_events(tmp_path / "events.jsonl")
     trained = events[-1]["saved"] + 1
     view()
@@ -49,5 +50,6 @@ def test_a_live_run_rolls_back_and_is_stopped(tmp_path, browser, view):
         in run_page(tmp_path)
     )
     death, restored = (next(event for event in events if event.kind == kind) for kind in ("cell_dead", "restored"))
-    ((seq, cost),) = browser.run("feed.costs")
+    ((seq, parts),) = browser.run("feed.account.costs")
+    cost = sum(parts.values())
     assert seq == death.seq and cost > 0.8 * (restored.time - death.time) and "cost " in browser.text("#failures")

@@ -1,5 +1,6 @@
 """In a browser, the dashboard answers its reader, keeps their place, and fits a phone."""
 
+import json
 import re
 import time
 
@@ -76,6 +77,73 @@ def test_the_page_is_readable_on_a_phone(run, browser, view, width):
     assert set(
         browser.each(".key", "e.getBoundingClientRect().top - e.firstChild.getBoundingClientRect().top > -12")
     ) == {True}
+
+
+def test_the_headline_gives_each_reward_with_its_rollout(tmp_path, browser, view):
+    with WrittenRun(tmp_path) as run:
+        run.start().evaluate(0.465)
+        run.rollouts(3)
+    view()
+    assert re.search(r"reward 0\.\d+ rollout 2 held-out reward 0\.465 before rollout 0 ", browser.text("#facts"))
+
+
+@pytest.mark.parametrize("cells", [2, 64])
+def test_on_a_phone_the_header_covers_nothing_that_a_failure_selects_and_numbers_are_whole(
+    tmp_path, browser, view, cells
+):
+    with WrittenRun(tmp_path, cells=cells) as run:
+        run.start().rollouts(2)
+        run.say("cell_dead", side="rollout", cell=cells - 1, incarnation=0, cause="exit")
+        run.rollouts(2)
+    path = tmp_path / "samples/3.jsonl"
+    path.write_text(
+        "".join(
+            json.dumps(json.loads(line) | {"length": 32768, "reward": -0.00123}) + "\n"
+            for line in path.read_text().splitlines()
+        )
+    )
+    view(width=400)
+    browser.wait_for_text("#samples", "32,768")
+    assert set(browser.each("#samples .row td:nth-child(-n+3)", "e.scrollWidth <= e.clientWidth")) == {True}
+    browser.run("timing.pause = 1e6")
+    browser.refresh()
+    browser.run(
+        "id('name').textContent = 'qwen3-30b-a3b-grpo-long-context-'.repeat(3); new Promise(requestAnimationFrame)"
+    )
+    browser.click("#failures button")
+    header, row = browser.box("#top"), browser.box("#cells .chosen")
+    assert header["height"] > 80 and header["bottom"] <= row["top"] < row["bottom"] <= 901
+    assert browser.text("#cells .chosen").startswith(f"server {cells - 1} ")
+    assert cells > 2 or header["bottom"] <= browser.box("#window")["top"]
+
+
+@pytest.mark.parametrize("theme", ["light", "dark"])
+def test_no_two_states_look_the_same(tmp_path, browser, view, theme):
+    with WrittenRun(tmp_path) as run:
+        run.start().rollout()
+    view(theme=theme)
+    looks = browser.run("""[...new Set([...Object.keys({...BAR_NAMES, ...phaseNames()}), "other"])]
+        .filter(kind => kind != "slowdown").map(kind => getComputedStyle(id("legend").appendChild(make("i", kind))))
+        .map(style => style.backgroundColor + style.backgroundImage)""")
+    assert len(set(looks)) == len(looks) > 15 and "rgba(0, 0, 0, 0)none" not in looks
+
+
+def test_each_process_has_one_name_and_figures_are_plain(tmp_path, browser, view):
+    server = dict(side="rollout", cell=0, incarnation=0)
+    with WrittenRun(tmp_path) as run:
+        run.start().rollout()
+        run.say("fault_injected", fault="kill", side="rollout", cell=1, how="SIGKILL", kills=True)
+        for cell in (server, dict(side="trainer", role="actor", cell=1, incarnation=0)):
+            for outcome in ("serving", "failed", "failed"):
+                run.say("place", **cell, gpus="GPU 0 of a", places=[["a", 0]], outcome=outcome)
+        run.say("cell_dead", **server, cause="exit", detail="rollout cell 0 died")
+        run.say("gpus_excluded", **server, gpus="GPU 0 of a", cause="Xid 79", places=[["a", 0]])
+        run.say("refit", 1, version=2, trainer_cell=0, rollout_cell=0, ok=True, seconds=0.000023)
+    view()
+    browser.wait_for_text("#audit", "server 0 died")
+    page = " ".join([browser.text(), *browser.each("[title]", "e.title")])
+    assert re.findall(r"rollout cell|actor cell|trainer \d|\(s\)|0\.00\d* s", page) == []
+    assert "under server 0: 1 failure in" in page and "under server 0: Xid 79" in page and "in < 0.01 s" in page
 
 
 def test_a_refresh_keeps_what_the_reader_has_opened_scrolled_to_and_focused(run, browser, view):

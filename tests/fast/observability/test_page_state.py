@@ -5,12 +5,16 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from tests.browser.written_runs import WrittenRun
 from trainer_hooks.events.log_schema import KINDS
 from trainer_hooks.events.log_summary import HIDDEN_KINDS
+from trainer_hooks.report.run_report import run_page
+from trainer_hooks.view.control import ControlServer
 
 pytestmark = pytest.mark.e2e
 
@@ -45,8 +49,9 @@ def test_the_page_of_a_finished_run_with_a_death(tmp_path, browser, view):
     facts = browser.text("#facts")
     assert "rollouts trained 6" in facts and "goodput 84.1% deaths 1 redone steps 1" in facts
     assert "cells training" not in facts and "ready" not in facts and cell_states(browser) == {"ended"}
-    assert "trainer 1 ● ended updates server 1 1 restart server 0 ● ended weights 7 from trainer 0" in browser.text(
-        "#cells"
+    assert (
+        "trainer cell 1 ● ended updates server 1 1 restart server 0 ● ended weights 7 from trainer cell 0"
+        in browser.text("#cells")
     )
     failure = browser.text("#failures")
     assert failure.startswith("trainer cell 1 rollout 3") and "cost 5 s back after 3 s" in failure
@@ -124,6 +129,35 @@ def test_a_run_that_has_trained_samples_twice_is_never_green(tmp_path, browser, 
     assert len(problems) == 5 and "sample 256" in problems[0]
 
 
+@pytest.mark.parametrize(("later_rollouts", "is_stopped"), [(2, True), (0, True), (1, False)])
+def test_samples_that_a_run_has_left_behind_fail_the_audit_before_its_end(
+    live, browser, view, later_rollouts, is_stopped
+):
+    live.rollout(steps=1)
+    live.next += 1
+    live.rollouts(later_rollouts)
+    if is_stopped:
+        live.say("launch_ended", outcome="stopped", cause="SIGTERM", saved=live.next - 1)
+    view()
+    browser.wait_for_text("#audit", "The audit has found 1 problem\n")
+    assert "accepted and not committed: 41 for actor" in browser.text("#audit") and "(4 in all)" in browser.text(
+        "#audit"
+    )
+    assert "| Audit | **problems: 1**" in run_page(live.directory)
+
+
+def test_the_page_that_a_run_serves_names_the_command_that_shows_its_end(live, browser):
+    args = SimpleNamespace(
+        output_dir=live.directory, control_host="127.0.0.1", control_port=0, enable_fault_injection=False
+    )
+    with closing(ControlServer(args, None, {}, None, dict)) as control:
+        browser.open(control.url)
+        assert "megatron-rollout view" not in browser.text()
+    browser.refresh()
+    assert pill(browser)[0] == "last seen: running"
+    assert browser.text("#stale").endswith(f"To see its state, run: megatron-rollout view {live.directory}")
+
+
 def test_a_server_that_hangs_or_is_gone_leaves_the_last_state_with_a_notice_in_view(live, browser):
     command = [sys.executable, "-m", "trainer_hooks.view", str(live.directory)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
@@ -143,6 +177,7 @@ def test_a_server_that_hangs_or_is_gone_leaves_the_last_state_with_a_notice_in_v
         finally:
             server.kill()
     browser.wait_for_text("#stale", "the server is unreachable")
+    assert "megatron-rollout view" not in browser.text("#stale")
     browser.enter("#rollout", "2")
     browser.wait_for_text("#samples-note", "The samples of rollout 2 cannot be loaded")
     assert browser.each("#samples .row") == [] and "rollouts trained 5" in browser.text("#facts")

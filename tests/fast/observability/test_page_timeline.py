@@ -145,9 +145,9 @@ def test_discarded_attempts_are_drawn_and_have_their_share(tmp_path, browser, vi
     write_rollouts(tmp_path, [("train", 0, 10)], lambda rollout: events * (rollout == 1))
     view()
     committed = ("train", 2)
-    assert attempts(browser, "trainer 0") == [committed, ("discarded", 2), ("discarded", 1), committed, committed]
-    assert attempts(browser, "trainer 1") == [("discarded", 1)]
-    assert shares(browser) == dict(train=77.5, discarded=15, wait=7.5)
+    assert attempts(browser, "trainer cell 0") == [committed, ("discarded", 2), ("discarded", 1), committed, committed]
+    assert attempts(browser, "trainer cell 1") == [("discarded", 1)]
+    assert shares(browser) == dict(train=75, discarded=17.5, wait=7.5)
     assert browser.text("#failures .cost") == "cost 5 s", "the step began 5 s before the attempt that was committed"
 
 
@@ -170,7 +170,11 @@ def test_a_restart_discards_the_open_attempt_and_the_steps_after_its_checkpoint(
         log.say("run_started", **STARTED, resumed=True)
         log.say("restored", checkpoint="iter_0", steps={"actor": [0, 1]}, version=2, lost_rollouts=[1, 2])
     view()
-    assert attempts(browser, "trainer 0") == [("train", 1), ("train", 2), *[("discarded", 1), ("discarded", 2)] * 2]
+    assert attempts(browser, "trainer cell 0") == [
+        ("train", 1),
+        ("train", 2),
+        *[("discarded", 1), ("discarded", 2)] * 2,
+    ]
     values = dict(browser.each(".chart", "[e.querySelector('select').value, e.querySelector('.value').innerText]"))
     assert values["eval/aime"] == "rollout 0: 0.25" and len(browser.each("circle.held-out")) == 1
     assert "2 rollouts rolled back" in browser.text("#failures")

@@ -48,6 +48,18 @@ class Run:
             self.log("attempt", rollout_id=rollout)
             self.log("committed", 3, rollout_id=rollout)
 
+    def costs(self):
+        """Return each failure's cost, which must add up to what the goodput lacks."""
+        account = self.health.account()
+        costs = {cause: sum(parts.values()) for cause, parts in account.costs.items() if parts}
+        assert account.goodput == pytest.approx(self.health.metrics()["perf/goodput"], abs=1e-5)
+        assert sum(costs.values()) == pytest.approx((1 - account.goodput) * account.elapsed_s, abs=1e-2)
+        assert sum(period[3] for period in account.periods(0)) == pytest.approx(sum(costs.values()), abs=1e-2)
+        return pytest.approx(costs)
+
+    def phase(self, phase, seconds):
+        self.log("phase", phase=phase, seconds=seconds, at=self.now)
+
     def check(self, goodput, trainers=2, servers=2, deaths=0, redone=0):
         names = ("goodput", "live_trainer_cells", "live_rollout_cells", "cell_deaths", "redone_steps")
         found = [self.health.metrics()[f"perf/{name}"] for name in names]
@@ -72,7 +84,7 @@ def test_a_discarded_attempt_and_the_slower_rollouts_until_the_heal_are_lost():
     run.rollout(5)
     run.rollout(6, generate_s=34)
     run.check(146 / 153, deaths=1, redone=1)
-    assert run.health.costs() == {death: 7}
+    assert run.costs() == {death: 7}
 
 
 def test_a_server_death_that_is_logged_late_explains_the_rollout_before_it():
@@ -88,7 +100,7 @@ def test_a_restart_loses_its_downtime_and_the_rollouts_after_the_checkpoint():
     run.log("restored", steps={"actor": [1, 1]})
     run.rollout(2)
     run.check(46 / 166, redone=2)
-    assert run.health.costs() == {started: 120}
+    assert run.costs() == {started: 120}
 
 
 def test_the_end_of_a_launch_bears_the_cost_of_the_death_that_has_caused_it():
@@ -98,7 +110,7 @@ def test_the_end_of_a_launch_bears_the_cost_of_the_death_that_has_caused_it():
     run.start()
     run.log("restored", steps={"actor": [1, 1]})
     run.rollout(2)
-    assert run.health.costs() == {ended: 120}
+    assert run.costs() == {ended: 120}
 
 
 def test_the_deaths_of_all_cells_share_the_cost_of_the_rollback():
@@ -108,7 +120,7 @@ def test_the_deaths_of_all_cells_share_the_cost_of_the_rollback():
         run.log("heal", 5, cell=cell)
     run.log("restored", steps={"actor": [1, 1]})
     run.rollout(2)
-    assert run.health.costs() == dict.fromkeys(deaths, 15)
+    assert run.costs() == dict.fromkeys(deaths, 15)
 
 
 @pytest.mark.parametrize("end", ["run_finished", "launch_ended"])
@@ -147,6 +159,57 @@ def test_the_time_in_which_a_run_stood_still_is_lost_wherever_it_falls(seed):
     metrics = run.health.metrics()
     assert metrics["perf/goodput"] == pytest.approx(1 - sum(stalls.values()) / (run.now - began), abs=1e-5)
     assert metrics["perf/live_trainer_cells"] == 2
+    assert sorted(run.costs().expected.values()) == pytest.approx(sorted(stalls.values()))
+
+
+def test_a_server_is_waited_for_in_a_weight_update_and_in_a_generation_without_servers():
+    run = Run()
+    first = run.log("cell_dead", side="rollout", cell=0)
+    run.log("cell_restarted", 9, side="rollout", cell=0)
+    run.phase("update", 9)
+    both = [run.log("cell_dead", 2, side="rollout", cell=cell) for cell in range(2)]
+    for cell in range(2):
+        run.log("cell_restarted", 30 * (cell == 0), side="rollout", cell=cell)
+    run.now += 10
+    run.phase("generate", 44)
+    run.rollout(3, generate_s=0)
+    assert run.health.account().costs == {first: {"wait": 9}, both[0]: {"wait": 15}, both[1]: {"wait": 15}}
+
+
+@pytest.mark.parametrize("logs_phases", [True, False])
+def test_a_cell_that_returns_during_a_generation_was_not_waited_for(logs_phases):
+    run = Run()
+    run.log("cell_dead", side="trainer", cell=1)
+    run.log("heal", 10, cell=1, source=0)
+    run.now += 4
+    if logs_phases:
+        run.phase("generate", 14)
+    run.rollout(3, generate_s=0)
+    assert run.costs() == {}
+
+
+def test_a_short_rollout_does_not_hide_a_discarded_attempt_from_the_goodput():
+    run = Run()
+    run.log("attempt", 4, rollout_id=3)
+    discarded = run.log("decision", 2, decision="discard")
+    run.rollout(3, generate_s=0)
+    assert run.costs() == {discarded: 2}
+    run.check(56 / 58, redone=1)
+
+
+def test_training_is_saved_once_all_roles_are_and_a_resume_may_find_a_checkpoint_that_was_not_logged():
+    run = Run(rollouts=0)
+    for rollout in range(4):
+        run.rollout(rollout)
+        run.log("committed", role="critic", rollout_id=rollout)
+    run.log("checkpoint", steps={"actor": [3, 1]})
+    run.log("checkpoint", steps={"critic": [1, 0]})
+    ended = run.log("launch_ended", outcome="failed")
+    assert run.health.account().lost_rollouts == {ended: range(2, 4)}
+    assert run.health.account().costs == {ended: {"undone": 40}}
+    run.start()
+    run.log("restored", steps={"actor": [3, 1], "critic": [3, 0]})
+    assert run.health.account().costs == {ended: {"restart": 100}}
 
 
 def test_a_run_that_never_had_all_its_cells_counts_for_the_share_that_it_had():

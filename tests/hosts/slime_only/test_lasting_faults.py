@@ -46,7 +46,7 @@ def test_a_cell_leaves_its_node_only_if_that_stays_broken(fault, deaths, tmp_pat
     assert entries[0] == ("serving", broken) and (entries[-1] == entries[0]) == (fault == "leak")
     assert deaths is None or logged("cell_dead", "cause") == deaths
     if fault in ("link-down", "starts-hang"):
-        assert ("abandoned", broken) in entries and "failed start(s) or link(s)" in log.read_text()
+        assert ("abandoned", broken) in entries and "to start or connect" in log.read_text()
 
 
 class Leaking(worlds.TrainActor):

@@ -91,7 +91,7 @@ function showCurves() {
   const order = Object.keys(TITLES);
   order.splice(1, 0, ...[...scores.keys()].slice(0, 2));
   id("about-curves").hidden = !known.length && id("broken-rows").hidden;
-  id("failure-key").hidden = !failures.length;
+  id("failure-key").hidden = !allFailures().length;
   const due = order.filter(name => known.includes(name) && name != "eval/reward");  // The reward's chart has that one.
   for (const metric of due.slice(0, CHARTS)) if (!charts.some(({initial}) => initial == metric)) addChart(metric);
   for (const {box, initial, metric} of charts) {
@@ -121,7 +121,7 @@ function showChart(chart, rows, width) {
     ...levels.map(level => draw("line", {class: "grid", x1: left, x2: width, y1: y(level), y2: y(level)})),
     ...levels.map((level, i) => draw("text", {class: "level", x: left - 6, y: y(level) + 4, "text-anchor": "end"}, labels[i])),
     ...ticks(begin, end, true).filter(isShown).map(tick => draw("text", {x: x(tick), y: PLOT_HEIGHT + 14, "text-anchor": "middle"}, tick)),
-    ...[...new Set(failures.map(({rollout}) => rollout))].filter(isShown).map(rollout =>
+    ...[...new Set(allFailures().map(({rollout}) => rollout))].filter(isShown).map(rollout =>
       draw("line", {class: "failure", x1: x(rollout), x2: x(rollout), y1: PLOT_HEIGHT - 8, y2: PLOT_HEIGHT})),
     ...series.filter(({points}) => points.length).flatMap(({kind, points}) => [
       draw("path", {class: kind, d: `M${points.map(([a, b]) => `${x(a)},${y(b)}`).join("L")}`}),

@@ -1,20 +1,26 @@
 // The list of events, and the words for each kind.
 "use strict";
 
-const who = e => e.side == "rollout" ? `server ${e.cell}` : `${trains(e)} cell ${e.cell}`;
-const why = e => (/^[a-z_]+$/.test(e.cause) ? e.cause.replaceAll("_", " ") : e.cause) + (e.detail ? ` (${e.detail})` : "");
+const who = e => nameOf(e.side == "rollout" ? e.side : trains(e), e.cell);
+// The causes in a log quote errors, some of which call a server a rollout cell.
+const plainly = text => text.replaceAll("rollout cell", "server");
+const why = e => plainly((/^[a-z_]+$/.test(e.cause) ? e.cause.replaceAll("_", " ") : e.cause ?? "") + (e.detail ? ` (${e.detail})` : ""));
 const step = e => e.rollout_id < 0 ? `warm-up step ${e.step_index}` : `${e.role} step ${e.rollout_id}.${e.step_index}`;
 const megabytes = e => e.bytes ? `: ${(e.bytes / 1e6).toFixed(1)} MB in ${seconds(e.seconds)}` : "";
 const objection = e => e.votes.filter(([, why]) => why).map(([cell, why]) => `cell ${cell}: ${why}`)[0];
-// Return what the end of a launch has left of its training, from its event or from the run's state.
-const remains = ({saved, unsaved}) => unsaved ? `Its training since the last checkpoint is lost, because ${unsaved}.`
-  : saved == null ? "" : `Its training up to rollout ${saved} is saved.`;
+// Return what the end of a launch has left of its training, given the first lost rollout, the one after the last, and the reason.
+function remains([first, stop], reason) {
+  const saved = first ? `Its training up to rollout ${first - 1} is saved.` : "";
+  if (stop <= first) return saved;
+  const lost = stop - first > 1 ? `rollouts ${first} to ${stop - 1}` : `rollout ${first}`;
+  return `${saved || "Nothing is saved."} Its training of ${lost} is lost${reason ? `, because ${reason}` : ""}.`;
+}
 const ENDINGS = {stopped: "was stopped", failed: "failed", restarting: "restarts"};
 
 // The text and the severity of each kind of event. A kind without a text appears only on the timeline.
 const tell = {
   run_started: e => [`run ${e.run} ${e.resumed ? "resumed" : "started"}`],
-  launch_ended: e => [`run ${ENDINGS[e.outcome]}: ${e.cause}`, e.outcome == "failed" ? "bad" : "warn"],
+  launch_ended: e => [`run ${ENDINGS[e.outcome]}: ${why(e)}`, e.outcome == "failed" ? "bad" : "warn"],
   run_finished: e => [`run finished after ${plural(e.rollouts, "rollout")}`],
   loaded: e => [`${e.role} loaded ${e.rollout_id == null ? "its initial weights" : `the checkpoint of rollout ${e.rollout_id}`}`],
   accepted: e => [`rollout ${e.rollout_id} generated: ${plural(e.samples, "sample")}`],
@@ -24,16 +30,16 @@ const tell = {
   decision: e => [`${step(e)} is retried: ${e.cause ?? objection(e)}`, "warn"],
   refit: e => e.ok
     ? [`weights ${e.version} reached server ${e.rollout_cell}` + (e.seconds ? ` in ${seconds(e.seconds)}` : "")]
-    : [`weights ${e.version} did not reach server ${e.rollout_cell}: ${e.cause}`, "warn"],
+    : [`weights ${e.version} did not reach server ${e.rollout_cell}: ${why(e)}`, "warn"],
   cell_dead: e => [`${who(e)} died: ${why(e)}`, "bad"],
   manager_dead: e => [`rollout manager was killed: ${why(e)}`, "bad"],
   cell_restarted: e => [`${who(e)}: a replacement starts`],
-  cell_given_up: e => [`${who(e)} is given up` + (e.cause ? `: ${e.cause}` : ""), "bad"],
+  cell_given_up: e => [`${who(e)} is given up` + (e.cause ? `: ${why(e)}` : ""), "bad"],
   cell_suspended: e => [`${who(e)} was suspended by an operator`, "warn"],
   cell_resumed: e => [`${who(e)} is tried again`, "good"],
   heal: e => e.source == null ? [`${who(e)} started from the initial weights or a checkpoint`]
     : [`${who(e)} healed from cell ${e.source}${megabytes(e)}`, "good"],
-  heal_failed: e => [`${who(e)} failed to heal from cell ${e.source}: ${e.cause}`, "warn"],
+  heal_failed: e => [`${who(e)} failed to heal from cell ${e.source}: ${why(e)}`, "warn"],
   checkpoint_began: e => [`${e.role} saves rollout ${e.rollout_id}`],
   checkpoint: e => [`checkpoint ${e.checkpoint} is complete`],
   checkpoint_deleted: e => [`checkpoint ${e.path} is deleted, because ${e.replaced_by ? `${e.replaced_by} is complete` : "the disk is full"}`,

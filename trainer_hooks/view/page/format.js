@@ -4,7 +4,7 @@
 const NONE = "–";
 const plural = (count, what) => `${count.toLocaleString("en")} ${what}${count == 1 ? "" : "s"}`;
 const percent = share => `${(100 * share).toFixed(1)}%`;
-const seconds = s => s < 119.5 ? `${s < 10 ? +s.toPrecision(2) : Math.round(s)} s`
+const seconds = s => s && Math.abs(s) < 0.01 ? "< 0.01 s" : s < 119.5 ? `${s < 10 ? +s.toPrecision(2) : Math.round(s)} s`
   : s < 7200 ? `${Math.round(s / 60)} min` : s < 72 * 3600 ? `${(s / 3600).toFixed(1)} h` : `${(s / 86400).toFixed(1)} days`;
 
 const timeOfDay = new Intl.DateTimeFormat("en-GB", {timeStyle: "medium"});

@@ -6,20 +6,24 @@ const stateMood = () => stateName() == "silent" && feed.state.is_alive ? "warn" 
 const ago = time => seconds(Math.max(0, Math.round(feed.now - time)));
 const when = time => `${clock(time)}, ${ago(time)} ago`;
 
+// A script that returns early logs nothing about what it has saved.
+const whatIsLeft = s => s.name == "stopped" && s.saved == null && !s.unsaved ? "" : remains(feed.account.unsaved, s.unsaved);
+
 // The headline and the further sentences for each state.
 const describeState = {
-  starting: s => s.cause ? [`Restarting since ${when(s.since)}`, s.cause, remains(s)]
+  starting: s => s.cause ? [`Restarting since ${when(s.since)}`, why(s), whatIsLeft(s)]
     : [`Starting since ${when(s.since)}`, "The cells are loading, and nothing has been generated or trained in this launch."],
   running: s => [`Running since ${when(s.since)}`,
     s.generating_since ? `It has been generating for ${ago(s.generating_since)}.` : `Its last event was ${ago(run.last)} ago.`],
   finished: s => [`Finished at ${when(s.since)}`, `It has trained ${plural(s.rollouts, "rollout")}.`],
-  stopped: s => [`Stopped at ${when(s.since)}`, s.cause, remains(s)],
-  failed: s => [`Failed at ${when(s.since)}`, s.cause, remains(s)],
+  stopped: s => [`Stopped at ${when(s.since)}`, why(s), whatIsLeft(s)],
+  failed: s => [`Failed at ${when(s.since)}`, why(s), whatIsLeft(s)],
   silent: s => [`Silent since ${when(s.since)}`,
-    s.cause ? `It was about to restart, but no launch has followed. The cause was: ${s.cause}`
+    s.cause ? `It was about to restart, but no launch has followed. The cause was: ${why(s)}`
     : s.is_alive ? "The driver is alive, but has logged nothing for unusually long. The run may hang."
     : s.is_alive === false ? "The driver's heartbeat has stopped, and it has logged no end. It was killed, or has lost its node or this disk."
-    : "The run has logged no end. It may have been killed, or it may hang."],
+    : "The run has logged no end. It may have been killed, or it may hang.",
+    s.cause || s.is_alive === false ? whatIsLeft(s) : whatIsLeft(s) && `If it has ended: ${whatIsLeft(s)}`],
   unknown: () => ["The state is unknown", "The event log cannot be read to its end."],
 };
 
@@ -40,7 +44,7 @@ function showAudit() {
   const counts = `${plural(audit.samples, "sample")} in ${plural(audit.steps, "step")}`
     + (audit.skipped ? `, of which ${number(audit.skipped)} samples were omitted` : "");
   if (!audit.problems) return showVerdict("audit", "good", [stateName() == "finished" ? "The audit is clean" : "The audit is clean so far",
-    `It has checked ${counts}, and none was trained twice` + (stateName() == "finished" ? " or lost." : ".")]);
+    `It has checked ${counts}, and none was trained twice or lost.`]);
   showVerdict("audit", "bad", [`The audit has found ${plural(audit.problems, "problem")}`,
     make("ul", {}, audit.first_problems.map(problem => make("li", {}, problem))),
     `It has checked ${counts}. The command "megatron-rollout audit" lists all problems.`]);
@@ -50,6 +54,9 @@ function describeSaving(row) {
   const ratio = row["lean/saved_ratio"];
   return seconds(row["lean/saved_time"]) + (ratio == null ? "" : `, ${(1 + ratio).toFixed(2)} times as fast`);
 }
+
+// Return a metric's value in a row, with its rollout. An evaluation of the built-in trainer precedes its rollout.
+const dated = (row, name, shift = 0) => row && make("span", {}, number(row[name]), " ", make("small", "quiet", placeOf(row.rollout_id + shift)));
 
 function showFacts() {
   const rows = rolloutRows(), latest = name => rows.findLast(row => Number.isFinite(row[name]));
@@ -63,13 +70,13 @@ function showFacts() {
   const saving = latest("lean/saved_time");
   const facts = {
     "rollouts trained": feed.state?.rollouts,
-    "reward": latest("rollout/reward")?.["rollout/reward"],
-    "held-out reward": evaluationRows().at(-1)?.["eval/reward"],
+    "reward": dated(latest("rollout/reward"), "rollout/reward"),
+    "held-out reward": dated(evaluationRows().at(-1), "eval/reward", -0.5),
     [run.inFramework ? "kept tokens/s" : "tokens/s"]: speed ? Math.round(speed) : null,
     "tokens per step with drafts": run.tokensPerStep,
     "saved by lean steps": saving && describeSaving(saving),
     ...feed.state && {
-      "goodput": run.ends.length ? percent(feed.health["perf/goodput"]) : null,
+      "goodput": run.ends.length ? percent(feed.account.goodput) : null,
       "deaths": deaths && failures.length ? make("button", {class: "link", title: "Show the latest failure"}, number(deaths)) : deaths,
       "redone steps": feed.health["perf/redone_steps"],
       "trainer cells ready": ready("trainer"), "critics ready": ready("critic"), "servers ready": ready("rollout"),

@@ -36,7 +36,8 @@ function show(...parts) {
 function outage() {
   if (!answeredAt) return lastError ? `Nothing can be shown: ${lastError}.` : "";
   if (!lastError && Date.now() - answeredAt < timing.stale) return "";
-  return `Out of date since ${clock(answeredAt / 1000)}: ${lastError ?? "waiting for the server"}.`;
+  return `Out of date since ${clock(answeredAt / 1000)}: ${lastError ?? "waiting for the server"}.`
+    + (lastError && feed.view_command ? ` The run serves this page only until it ends. To see its state, run: ${feed.view_command}` : "");
 }
 
 async function readFeed() {
@@ -55,7 +56,7 @@ async function refresh() {
     const isAnotherRun = before.count && reply.id != before.id || reply.count < before.count || reply.row_count < before.row_count;
     if (isAnotherRun) return location.reload();
     [feed, answeredAt, lastError] = [reply, Date.now(), null];
-    const facts = ({count, row_count, broken_rows, problem, state}) => JSON.stringify([count, row_count, broken_rows, problem, state?.name]);
+    const facts = ({count, row_count, broken_rows, problem, state}) => JSON.stringify([count, row_count, broken_rows, problem, state?.name, state?.is_alive]);
     const hasChanged = facts(feed) != facts(before);
     show(() => takeEvents(feed.events), () => takeRows(feed.rows), showHead);
     if (hasChanged) show(showFailures, showCurves, showEvents);
@@ -70,6 +71,8 @@ function catchUp() {
   if (answeredAt) showState(outage());
   if (nextRefresh) refresh();
 }
+// What the page scrolls to must not end up under the header, whose height depends on its text.
+new ResizeObserver(() => { document.documentElement.style.scrollPaddingTop = `${id("top").offsetHeight + 8}px`; }).observe(id("top"));
 addEventListener("hashchange", catchUp);
 document.addEventListener("visibilitychange", catchUp);
 addEventListener("resize", () => { if (answeredAt) show(showCurves, showTimeline); });

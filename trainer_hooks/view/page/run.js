@@ -9,14 +9,13 @@ const run = {
   ends: [],  // {rollout, time, isUndone}: the last commit of each rollout
   phases: [],  // {kind, from, to}
   generations: [],  // Those of slime and Miles, which are logged once for all servers. While one goes on, its `to` is Infinity.
-  waits: [],  // The outages for which a call of the trainer may have waited
   stepping: new Map(),  // The open attempt of each role
   attempts: [],  // The committed attempts, which a rollback may still discard
   interruptions: [],  // The failures since the last commit
 };
 const cells = new Map();
-// {e, time, rollout, back, undone}: `back` is the time of the recovery, and `undone` counts the rollouts that were rolled back.
-const failures = [];
+// {e, time, rollout, back}: `back` is the time of the recovery. An incident is listed as a failure only if it has cost time.
+const failures = [], incidents = [];
 // The values of each rollout that the events give, and each evaluation dataset's mean reward by rollout.
 const logged = new Map(), scores = new Map();
 
@@ -27,8 +26,9 @@ const present = () => isUnderWay() ? Math.max(run.last, feed.now) : run.last;
 // Return the seconds that the run had been going at a time, without the pauses between its launches.
 const elapsed = time => run.pauses.reduce((sum, {from, to}) => sum - Math.max(0, Math.min(time, to) - from), time - run.since);
 
+const nameOf = (side, index) => side == "rollout" ? `server ${index}` : `${side} cell ${index}`;
 function cell(side, index) {
-  const name = `${side == "rollout" ? "server" : side} ${index}`;
+  const name = nameOf(side, index);
   if (!cells.has(name)) cells.set(name, {name, side, index, states: [], bars: [], outages: [], restarts: 0});
   return cells.get(name);
 }
@@ -52,6 +52,7 @@ function fail(e, time = e.time) {
   run.interruptions.push(failure);
   return failure;
 }
+const noteIncident = e => incidents.push({e, time: e.time, rollout: run.present ?? 0});
 const loggedRow = ({rollout_id}) => logged.get(rollout_id) ?? logged.set(rollout_id, {rollout_id}).get(rollout_id);
 const unfinished = () => run.generations.filter(({to}) => to == Infinity);
 const generation = (e, from, to) => ({kind: e.evaluation ? "evaluate" : "generate", from, to, e});
@@ -78,17 +79,6 @@ function addPhase(kind, e) {
   run.phases.push(phase);
   return phase;
 }
-// A replacement is ready or has failed for good. If no step was under way, a call of the script may have waited for it.
-function endWait(e) {
-  const outage = whose(e).outages[0];
-  if (outage && !run.stepping.size) run.waits.push({from: Math.max(outage.time, run.stepped ?? 0), to: e.time, e});
-}
-// A call of the trainer ends only once it has the replacements that it needs, so it has waited for those that came within it.
-function addWaits({kind, from, to}) {
-  const needed = run.waits.splice(0).filter(({e}) => kind == "update" || e.side != "rollout");
-  for (const wait of needed) if (wait.to > from && wait.to <= to)
-    run.phases.push({kind: "wait", from: Math.max(from, wait.from), to: wait.to});
-}
 
 // An attempt at a step has a bar for each of its cells. A bar's `to` is Infinity until its cell finishes or dies, or the attempt ends.
 const barOf = e => run.stepping.get(e.role ?? "actor")?.bars.get(e.cell);
@@ -96,16 +86,12 @@ function endBar(bar, time) { if (bar) bar.to = Math.min(bar.to, time); }
 function endAttempt(role, time, isDiscarded) {
   const attempt = run.stepping.get(role);
   run.stepping.delete(role);
-  run.stepped = time;
   if (!attempt) return;
   attempt.to = time;
   for (const bar of attempt.bars.values()) endBar(bar, time);
   if (isDiscarded) discard(attempt); else run.attempts.push(attempt);
 }
-function discard({e, to, bars}) {
-  for (const bar of bars.values()) bar.kind = "discarded";
-  run.phases.push({kind: "discarded", from: e.time, to});
-}
+function discard({bars}) { for (const bar of bars.values()) bar.kind = "discarded"; }
 
 const see = {
   run_started(e) {
@@ -158,7 +144,6 @@ const see = {
   phase(e) {
     if (e.phase == "warm_up") return void (run.launches.at(-1).warmUp = e.time);
     const phase = addPhase(e.phase == "generate" ? rolloutPhase() : e.phase, e);
-    if (["train", "update"].includes(e.phase)) addWaits(phase);
     if (e.phase == "train") run.trained = e.time;
     if (e.phase == "offload") return;  // The ranks also offload while they start.
     works(phase.from);
@@ -178,7 +163,7 @@ const see = {
     run.stepping.set(e.role, {e, bars});
     works(e.time);
   },
-  decision(e) { endAttempt(e.role, e.time, true); },  // The server sends only the decisions to discard.
+  decision(e) { endAttempt(e.role, e.time, true); noteIncident(e); },  // The server sends only the decisions to discard.
   trained(e) {
     const bar = barOf(e);
     if (bar?.e.attempt != e.attempt) return;
@@ -200,7 +185,7 @@ const see = {
     const from = e.time - (e.seconds ?? 0), to = cell("rollout", e.rollout_cell), by = cell("trainer", e.trainer_cell);
     for (const one of [to, by]) one.bars.push({kind: e.ok ? "update" : "failed", from, to: e.time, e});
     works(from);
-    if (!e.ok) return;
+    if (!e.ok) return void noteIncident(e);
     Object.assign(to, {version: e.version, pair: by.name});
     becomes(to, "ready", e);
     Object.assign(run, {refitted: e.time, version: e.version, present: (run.rollout ?? -1) + 1});
@@ -208,7 +193,6 @@ const see = {
   heal(e) {
     const one = cell(trains(e), e.cell), bar = {kind: "heal", from: e.time - (e.seconds ?? 0), to: e.time, e};
     if (e.source != null) for (const side of [one, cell(trains(e), e.source)]) side.bars.push(bar);
-    endWait(e);
     becomes(one, "ready", e);
   },
   cell_dead(e) {
@@ -219,14 +203,12 @@ const see = {
   manager_dead: fail,
   cell_restarted(e) {
     whose(e).restarts++;
-    if (e.side == "rollout") endWait(e);
     becomes(whose(e), run.inFramework && e.side == "rollout" ? "ready" : "starting", e);
   },
   restored(e) {
     const kept = Math.max(-1, ...Object.values(e.steps).map(step => step?.[0] ?? -1));
-    const undone = run.ends.filter(end => end.rollout > kept && !end.isUndone);
-    for (const end of undone) end.isUndone = true;
-    for (const failure of run.interruptions) failure.undone ||= undone.length;
+    for (const end of run.ends) end.isUndone ||= end.rollout > kept;
+    noteIncident(e);
     for (const map of [logged, ...scores.values()]) for (const rollout of e.lost_rollouts) map.delete(rollout);
     for (const role of run.stepping.keys()) endAttempt(role, run.last, true);
     for (const attempt of run.attempts.splice(0)) {
@@ -236,10 +218,14 @@ const see = {
     }
     Object.assign(run, {hasRolledBack: true, rollout: kept, present: kept + 1, version: e.version});
   },
-  cell_given_up(e) { endWait(e); becomes(whose(e), "given up", e); },
-  cell_suspended(e) { becomes(whose(e), "suspended", e); },
+  cell_given_up(e) { becomes(whose(e), "given up", e); },
+  cell_suspended(e) { becomes(whose(e), "suspended", e); noteIncident(e); },
+  straggler: noteIncident,
   cell_resumed(e) { becomes(whose(e), "starting", e); },
 };
+
+// Return the times that failures have cost, as phases with their `seconds`. Only a slowdown is shorter than its span.
+const losses = () => feed.account.periods.map(([kind, from, to, seconds]) => ({kind, from, to, seconds}));
 
 function takeEvents(events) {
   for (const e of events) {

@@ -7,7 +7,7 @@ const SIDES = ["trainer", "critic", "rollout"];
 const BAR_NAMES = {start: "start", restart: "restart", starting: "starting or suspended", warm_up: "warm-up", generate: "generation",
   rollout: "rollout function", background: "may generate in the background", evaluate: "evaluation", train: "training",
   update: "weight update", offload: "offload", save: "save", heal: "heal", discarded: "discarded attempt", failed: "failed update",
-  wait: "waiting for a replacement", dead: "dead"};
+  wait: "waiting for a replacement", undone: "lost work", dead: "dead"};
 const describeTraining = e => `${step(e)}: forward and backward` + (e.samples ? ` on ${plural(e.samples, "sample")}` : "");
 const describeWork = {
   evaluate: e => `evaluation at rollout ${e.rollout_id}`,
@@ -69,17 +69,18 @@ function cellBars(one, generations, {bar, visible}, generationSeconds) {
 }
 
 function phaseBars({bar, visible}) {
-  const goingOn = unfinished().map(work => work.e.evaluation ? work : {...work, kind: rolloutPhase()}), order = Object.keys(PHASE_NAMES);
-  return visible([...openings(), ...goingOn, ...run.phases]).filter(({from, to}) => to > from)
+  const goingOn = unfinished().map(work => work.e.evaluation ? work : {...work, kind: rolloutPhase()}), names = phaseNames();
+  const order = Object.keys(names), stalls = losses().filter(({kind}) => kind in BAR_NAMES);
+  return visible([...openings(), ...goingOn, ...run.phases, ...stalls]).filter(({from, to}) => to > from)
     .sort((a, b) => order.indexOf(a.kind) - order.indexOf(b.kind))
-    .map(({kind, from, to}) => bar(kind, from, to, `${clock(to)}: ${PHASE_NAMES[kind] ?? kind}, ${seconds(to - from)}`));
+    .map(({kind, from, to}) => bar(kind, from, to, `${clock(to)}: ${PHASE_NAMES[kind] ?? BAR_NAMES[kind] ?? kind}, ${seconds(to - from)}`));
 }
 
 // Return the axis, on which the start, the warm-up and as many rollouts as fit into `width` pixels have their names.
 function axisMarks({begin, end, at, bar}, width) {
   const marks = run.pauses.filter(({from, to}) => to > begin && from < end)
     .map(({from, to}) => bar("end pause", from, to, `paused for ${seconds(to - from)}`));
-  const parts = [...openings().map(({kind, to}) => ({name: PHASE_NAMES[kind], time: to})),
+  const parts = [...openings().map(({kind, to}) => ({name: BAR_NAMES[kind], time: to})),
     ...run.ends.map(({rollout, time, isUndone}) => ({name: String(rollout), time, isUndone}))].sort((a, b) => a.time - b.time);
   let free = 0, before = 0;
   for (const {name, time, isUndone} of parts) {
@@ -93,7 +94,8 @@ function axisMarks({begin, end, at, bar}, width) {
   return marks;
 }
 
-const laneRow = (key, texts, bars) => make("tr", {"data-key": key},
+const chosenLane = () => chosenFailure && (chosenFailure.e.side ? who(chosenFailure.e) : "run");
+const laneRow = (key, texts, bars) => make("tr", {"data-key": key, class: key == chosenLane() ? "chosen" : ""},
   [0, 1, 2, 3].map(i => make("td", texts[i]?.[1], texts[i]?.[0])), make("td", "lane", bars));
 
 function cellRow(one, list, bars) {
