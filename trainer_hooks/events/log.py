@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.events.formats import EVENT_LOG_FORMAT, check_format
+from trainer_hooks.events.heartbeat import other_driver
 from trainer_hooks.events.lease import Lease
 from trainer_hooks.events.log_schema import KINDS, check
 from trainer_hooks.migrations.built_in import migrate_event
@@ -77,6 +78,7 @@ class Event:
 class EventLog:
     """The thread-safe writer of an event log. A file lock, or else a `Lease`, ensures that it is the only one.
 
+    Against locks that are local to a node, it also looks for the heartbeat of a driver on another node.
     An existing log is verified and continued, after a torn last line has been removed.
 
     Args:
@@ -101,6 +103,8 @@ class EventLog:
         self._lease: Lease | None = None
         try:
             self._open(os.O_CREAT)
+            if node := other_driver(self.path.parent):
+                raise LogInUse(f"{self.path} is being written by a launch on {node}")
             reader = LogReader(self.path)
             for _ in reader.read():
                 pass
@@ -108,7 +112,7 @@ class EventLog:
             os.ftruncate(self._fd, self._end)
             with open(self.path, "rb") as file:
                 self._beginning = file.read(_BEGINNING_BYTES)
-            _sync_directory(self.path.parent)
+            sync_directory(self.path.parent)
         except BaseException as error:
             self._release()
             if isinstance(error, BlockingIOError):
@@ -414,7 +418,7 @@ def _chain(previous: bytes, body: bytes) -> bytes:
     return hexlify(hashlib.blake2b(previous + body, digest_size=16).digest())
 
 
-def _sync_directory(directory: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """Fsync `directory`, so that a new file in it survives a power failure. Some SMB clients cannot do that."""
     fd = os.open(directory, os.O_RDONLY)
     try:

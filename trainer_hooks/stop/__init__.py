@@ -1,8 +1,8 @@
 """Stop a run without losing what it has trained: `cli.py` requests that, and `listener.py` obeys in the run's driver."""
 
-#: The files in a run's directory. `stop` creates the first, and the launch renames it to the second, which it deletes
-#: when it ends. Each side keeps touching its file. So a request works across nodes, and reaches only one launch, and
-#: neither side waits for a dead one.
+#: The files in a run's directory. Each `stop` creates its own file, whose name begins with the first. The launch renames
+#: that to the second, which it deletes when it ends. Each side keeps touching its file. So a request works across nodes,
+#: and reaches only one launch, and neither side waits for a dead one.
 REQUEST = "stop-requested"
 ACCEPTED = "stopping"
 #: The exit status of a launch that was stopped.

@@ -11,6 +11,7 @@ import contextlib
 import os
 import sys
 import time
+import uuid
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -48,9 +49,10 @@ def stop(directory: Path, timeout_s: float) -> tuple[bool, str]:
     """Request a stop and wait. Return whether the run has ended with all its training saved, and a message."""
     log = directory / "events.jsonl"
     log_bytes = log.stat().st_size if log.exists() else 0
-    (directory / REQUEST).touch()  # Reading a long log takes seconds, which a scheduler may not grant.
+    request = directory / f"{REQUEST}-{uuid.uuid4().hex[:12]}"
+    request.touch()  # Reading a long log takes seconds, which a scheduler may not grant.
     before = last_turn(directory, log_bytes)
-    is_accepted = _await_answer(directory, min(_answer_timeout(before), max(timeout_s, _ANSWER_AFTER_END_S)))
+    is_accepted = _await_answer(request, min(_answer_timeout(before), max(timeout_s, _ANSWER_AFTER_END_S)))
     if is_accepted:
         print(f"The run in {directory} finishes any training that it has begun, and saves.", file=sys.stderr)
         if not _await_end(directory, timeout_s):
@@ -67,9 +69,8 @@ def stop(directory: Path, timeout_s: float) -> tuple[bool, str]:
     return False, f"No launch in {directory} has answered. It has died, or has not read its options yet."
 
 
-def _await_answer(directory: Path, timeout_s: float) -> bool:
+def _await_answer(request: Path, timeout_s: float) -> bool:
     """Return whether a launch has accepted the request in time. Otherwise withdraw it."""
-    request = directory / REQUEST
     try:
         try:
             wait_until(lambda: os.utime(request), timeout_s, _POLL_S)

@@ -6,11 +6,12 @@ Ray lets no other exception out of a `ray.get` that a signal interrupts, so the 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from pathlib import Path
 
 from trainer_hooks.stop import ACCEPTED, REQUEST
@@ -18,7 +19,11 @@ from trainer_hooks.stop import ACCEPTED, REQUEST
 _POLL_S = 0.25
 #: The main thread is interrupted again after this long, because a destructor or a bare `except` can swallow an interrupt.
 _REPEAT_S = 10.0
+#: A signal that repeats within this time counts once. `timeout`, for one, signals both its child and the child's group.
+_ECHO_S = 1.0
 _EXIT = "exit"
+#: The name of a request's file, and when it was last touched.
+type _Request = tuple[str, int]
 
 
 class StopListener:
@@ -34,6 +39,7 @@ class StopListener:
     def _reset(self) -> None:
         self.cause = ""
         self._ctrl_c_count = 0
+        self._signaled_at: dict[int, float] = {}
         self._deferred_for: set[str] = set()
 
     @property
@@ -59,7 +65,7 @@ class StopListener:
         folder, closed = Path(directory).absolute(), threading.Event()
         with contextlib.suppress(OSError):  # A killed launch has left it.
             (folder / ACCEPTED).unlink()
-        thread = threading.Thread(target=self._poll, args=(folder, _touched_at(folder / REQUEST), closed), daemon=True)
+        thread = threading.Thread(target=self._poll, args=(folder, _requests_in(folder), closed), daemon=True)
         thread.start()
         try:
             yield
@@ -99,6 +105,9 @@ class StopListener:
         return self.cause or "Ctrl-C" * isinstance(error, KeyboardInterrupt)
 
     def _on_signal(self, number: int, _: object) -> None:
+        if (now := time.monotonic()) - self._signaled_at.get(number, -math.inf) < _ECHO_S:
+            return
+        self._signaled_at[number] = now
         self._ctrl_c_count += number == signal.SIGINT
         self.cause = self.cause or ("Ctrl-C" if number == signal.SIGINT else "SIGTERM")
         if not self._deferred_for or (number == signal.SIGINT and self.is_cancelled):
@@ -108,10 +117,10 @@ class StopListener:
             with contextlib.suppress(OSError):
                 os.write(2, message.encode())  # The signal may have interrupted a `print`, which is not reentrant.
 
-    def _poll(self, directory: Path, abandoned_at: int | None, closed: threading.Event) -> None:
+    def _poll(self, directory: Path, abandoned: Set[_Request], closed: threading.Event) -> None:
         interrupted_at = time.monotonic()
         while not closed.wait(_POLL_S):
-            if _accept_request(directory, abandoned_at) and not self.cause:
+            if _accept_requests(directory, abandoned) and not self.cause:
                 self.cause = "megatron-rollout stop"
             elif not self.cause or self._deferred_for:
                 interrupted_at = time.monotonic()
@@ -122,24 +131,27 @@ class StopListener:
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 
-def _touched_at(path: Path) -> int | None:
-    try:
-        return path.stat().st_mtime_ns
-    except OSError:
-        return None
+def _requests_in(directory: Path) -> set[_Request]:
+    requests = set()
+    with contextlib.suppress(OSError):  # The storage is unavailable.
+        for name in os.listdir(directory):  # Unlike a lookup, this is current on NFS.
+            if name.startswith(REQUEST):
+                with contextlib.suppress(FileNotFoundError):  # It was withdrawn.
+                    requests.add((name, (directory / name).stat().st_mtime_ns))
+    return requests
 
 
-def _accept_request(directory: Path, abandoned_at: int | None) -> bool:
-    """Accept a request that was touched since `abandoned_at`, or touch the accepted one. Return whether there is either."""
-    names: list[str] = []
-    with contextlib.suppress(OSError):  # The storage is unavailable, or the request was withdrawn.
-        names = os.listdir(directory)  # Unlike a lookup, this is current on NFS.
-        if REQUEST in names and _touched_at(directory / REQUEST) != abandoned_at:
-            os.replace(directory / REQUEST, directory / ACCEPTED)
-            return True
-        if ACCEPTED in names:
-            os.utime(directory / ACCEPTED)
-    return ACCEPTED in names
+def _accept_requests(directory: Path, abandoned: Set[_Request]) -> bool:
+    """Accept the requests that are not `abandoned`, and touch the accepted one. Return whether there is one."""
+    is_accepted = False
+    for name, _ in _requests_in(directory) - abandoned:
+        with contextlib.suppress(OSError):
+            os.replace(directory / name, directory / ACCEPTED)
+            is_accepted = True
+    with contextlib.suppress(OSError):
+        os.utime(directory / ACCEPTED)
+        is_accepted = True
+    return is_accepted
 
 
 #: Signals belong to the whole process, so it has one listener.

@@ -4,11 +4,15 @@ import errno
 import fcntl
 import os
 import random
+import socket
+import threading
+import time
+from types import SimpleNamespace
 
 import pytest
 
 from megatron_rollout.runtime.directories import set_aside
-from trainer_hooks.events import lease
+from trainer_hooks.events import heartbeat, lease
 from trainer_hooks.events.log import EventLog, LogInUse, read_events
 
 
@@ -170,6 +174,36 @@ def test_without_flock_a_silent_driver_is_replaced_and_then_writes_nothing(no_fl
             note(old, "late")
         note(new, "last")
     assert notes(path) == ["old", "new", "last"]
+
+
+def test_with_locks_local_to_a_node_a_driver_on_another_node_is_refused_until_it_ends(path, monkeypatch):
+    monkeypatch.setattr(heartbeat, "_PERIOD_S", 0.2)
+    names = SimpleNamespace(gethostname=lambda: "node-1")
+    monkeypatch.setattr(heartbeat, "socket", names)
+    writer(path, "first").close()  # Its lock does not reach this node.
+    with path.open("a") as log:
+        log.write("a line that is being written")
+    beats, before = heartbeat.Heartbeat(path.parent), path.read_bytes()
+    names.gethostname = lambda: "node-1" if threading.current_thread().name == "run-heartbeat" else "node-2"
+    try:
+        with pytest.raises(LogInUse, match="by a launch on node-1"):
+            EventLog(path)
+    finally:
+        beats.stop()
+    assert path.read_bytes() == before
+    EventLog(path).close()
+
+
+@pytest.mark.parametrize(
+    ("node", "age_s", "waits"), [("other", 1, 1), ("other", 3600, 0), (socket.gethostname(), 1, 0), ("", 1, 0)]
+)
+def test_the_beat_of_a_killed_driver_refuses_no_resume(path, monkeypatch, node, age_s, waits):
+    watched = []
+    monkeypatch.setattr(heartbeat, "wait_until", lambda is_renewed, *_: watched.append(1) or is_renewed())
+    (path.parent / "heartbeat").write_text(f"{time.time() - age_s} {node}\n")
+    for _ in range(2):
+        writer(path).close()
+    assert len(watched) == waits and heartbeat.last_beat(path.parent) == pytest.approx(time.time() - age_s, abs=60)
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.ENOTSUP, errno.EIO])

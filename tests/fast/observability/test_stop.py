@@ -5,6 +5,9 @@ import signal
 import subprocess
 import sys
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,7 +25,7 @@ from trainer_hooks.stop import listener as module
 from trainer_hooks.stop.ending import CANCELLED, Ending, log_ending
 from trainer_hooks.stop.listener import listener
 
-module._POLL_S, module._REPEAT_S = 0.02, 0.2
+module._POLL_S, module._REPEAT_S, module._ECHO_S = 0.02, 0.2, 0.0
 run = Path(sys.argv[1])
 
 def phase(name):
@@ -98,7 +101,7 @@ def test_stop_interrupts_generation_even_if_the_first_interrupt_is_swallowed(tmp
     assert cli.main([str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith("by megatron-rollout stop. Its training up to rollout 4 is saved.\n")
     assert ending_of(tmp_path, launch).saved == 4 and not (tmp_path / "done-generation").exists()
-    assert not {REQUEST, ACCEPTED} & set(os.listdir(tmp_path))
+    assert not list(tmp_path.glob("stop*"))
 
 
 def test_stop_lets_training_finish_and_sigterm_does_not_cancel_its_save(tmp_path, start):
@@ -134,10 +137,45 @@ def test_stop_notices_a_launch_that_is_killed_in_its_save(tmp_path, start, monke
 
 def test_a_request_that_nobody_waits_for_stops_no_later_launch(tmp_path):
     (tmp_path / REQUEST).touch()
-    abandoned_at = listener._touched_at(tmp_path / REQUEST)
-    assert not listener._accept_request(tmp_path, abandoned_at)
-    os.utime(tmp_path / REQUEST, ns=(abandoned_at + 10**9,) * 2)  # As a waiting `stop` does.
-    assert listener._accept_request(tmp_path, abandoned_at) and os.listdir(tmp_path) == [ACCEPTED]
+    abandoned = listener._requests_in(tmp_path)
+    assert not listener._accept_requests(tmp_path, abandoned)
+    os.utime(tmp_path / REQUEST, ns=(time.time_ns() + 10**9,) * 2)  # As a waiting `stop` does.
+    assert listener._accept_requests(tmp_path, abandoned) and os.listdir(tmp_path) == [ACCEPTED]
+
+
+def test_a_second_stop_does_not_take_the_withdrawal_of_the_first_for_an_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr(cli, "_POLL_S", 0.01)
+    monkeypatch.setattr(cli, "_ANSWER_AFTER_END_S", 0.0)
+    with ThreadPoolExecutor() as pool:
+        results = list(pool.map(cli.stop, [tmp_path] * 2, [0.2, 0.5]))
+    assert all(not is_intact and "has answered" in message for is_intact, message in results), results
+    assert not os.listdir(tmp_path)
+
+
+def test_several_stops_all_wait_for_the_one_save(tmp_path, start):
+    launch = start("generation", "save")
+    with ThreadPoolExecutor() as pool:
+        results = pool.map(cli.stop, [tmp_path] * 3, [60] * 3)
+        reach(tmp_path, "save")
+        assert wait_until(lambda: not list(tmp_path.glob(f"{REQUEST}*")), 60, 0.01)
+        (tmp_path / "hold-save").unlink()
+        assert all(is_intact and "rollout 4 is saved" in message for is_intact, message in results)
+    assert ending_of(tmp_path, launch).saved == 4
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_that_arrives_twice_counts_once(monkeypatch, number):
+    """`timeout` signals its child and then its group. The second one may come before the exit path has begun."""
+    now = [0.0]
+    monkeypatch.setattr(listener, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    stops, interrupts = listener.StopListener(), []
+    with stops.handling_signals():
+        for now[0] in (0.0, 0.001, 0.9, 1.1):
+            try:
+                signal.raise_signal(number)
+            except KeyboardInterrupt:
+                interrupts.append((now[0], stops.is_cancelled))
+    assert interrupts == [(0.0, False), (1.1, number == signal.SIGINT)]
 
 
 @pytest.mark.parametrize(

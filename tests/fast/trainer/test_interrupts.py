@@ -31,8 +31,9 @@ from trainer_hooks.trainer import checkpoint, loop
 
 
 @pytest.fixture
-def ctrl_c():
+def ctrl_c(monkeypatch):
     """Provide a function that sends SIGINT to the main thread."""
+    monkeypatch.setattr("trainer_hooks.stop.listener._ECHO_S", 0.0)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs of a shell ignore it.
     yield lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
     signal.signal(signal.SIGINT, before)

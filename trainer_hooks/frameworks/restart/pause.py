@@ -4,6 +4,8 @@ The driver replaces its process with this program, so that the failed launch hol
 imports only the standard library, so no handler of Ray or of the framework can delay a signal.
 """
 
+import contextlib
+import glob
 import os
 import signal
 import sys
@@ -15,7 +17,8 @@ from typing import NoReturn
 def before(command: Sequence[str], seconds: float, reminder: str, request: str) -> list[str]:
     """Return a command that pauses and then executes `command`. If a signal ends the pause, it prints `reminder`.
 
-    The pause is cut short if `megatron-rollout stop` touches the file `request`, so that the command can obey it.
+    The pause is cut short if `megatron-rollout stop` touches a file whose path begins with `request`, so that the command
+    can obey it.
     """
     return [sys.executable, "-I", "-S", __file__, str(seconds), reminder.replace("\0", ""), request, *command]
 
@@ -33,16 +36,17 @@ def _pause(seconds: float, reminder: str, request: str, command: Sequence[str]) 
     reason = "in case an outage has made the start fail"
     print(f"The restart waits for {seconds / 60:g} min, until {until}, {reason}.", file=sys.stderr, flush=True)
     deadline, touched_at = time.monotonic() + seconds, _touched_at(request)
-    while (left_s := deadline - time.monotonic()) > 0 and _touched_at(request) in (touched_at, None):
+    while (left_s := deadline - time.monotonic()) > 0 and _touched_at(request) <= touched_at:
         time.sleep(min(left_s, 1.0))
     os.execv(command[0], list(command))
 
 
-def _touched_at(path: str) -> int | None:
-    try:
-        return os.stat(path).st_mtime_ns
-    except OSError:
-        return None
+def _touched_at(request: str) -> set[int]:
+    times = set()
+    for path in glob.glob(f"{glob.escape(request)}*"):
+        with contextlib.suppress(OSError):
+            times.add(os.stat(path).st_mtime_ns)
+    return times
 
 
 if __name__ == "__main__":
