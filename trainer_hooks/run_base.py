@@ -19,6 +19,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.heartbeat import Heartbeat
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import EventLog
+from trainer_hooks.stop.listener import listener
 
 if TYPE_CHECKING:
     from trainer_hooks.view.control import ControlServer
@@ -50,7 +51,7 @@ class RunBase[Group: TrainGroup]:
         """Return the arguments of `TrainGroup` that are the same for all roles and trainers."""
         shared = dict(arbiter=self.arbiter, store=self.store.address, log=self.log, relocation=self.relocation)
         policy = dict(wait=args.on_cell_failure == "wait", rebalance=not args.deterministic, can_restart=can_restart)
-        return dict(shared, num_cells=args.num_trainer_cells, **policy)
+        return dict(shared, num_cells=args.num_trainer_cells, is_stopping=lambda: bool(listener.cause), **policy)
 
     def add_group(self, group: Group) -> None:
         """Register the actor's or the critic's cells, so that the control API and injected faults can reach them."""

@@ -46,6 +46,7 @@ class Membership(Fleet):
         wait: Wait for replacements instead of training with the surviving cells.
         start_complete: Fail if any cell does not start, even if cells are replaced.
         can_restart: Returns whether the run has a checkpoint to restart from, or could save one now.
+        is_stopping: Returns whether a stop waits for the present rollout, which then waits for no replacement.
         **fleet: See `Fleet`.
 
     Attributes:
@@ -71,12 +72,14 @@ class Membership(Fleet):
         wait: bool = False,
         start_complete: bool = False,
         can_restart: Callable[[], bool] = lambda: True,
+        is_stopping: Callable[[], bool] = lambda: False,
         **fleet: Any,
     ) -> None:
         self.store = store
         self.arbiter = arbiter
         self.wait = wait
         self.can_restart = can_restart
+        self.is_stopping = is_stopping
         self.version = 0
         self.on_heal: Callable[[Cell, Cell], None] = lambda cell, source: None
         self.on_up: Callable[[Cell], None] = lambda cell: None
@@ -262,7 +265,8 @@ class Membership(Fleet):
 
         Args:
             wait: Also wait for replacements that are still starting and, until `start_s` seconds after its death, even
-                for a cell that has no hardware or is out of restarts. Defaults to the group's setting.
+                for a cell that has no hardware or is out of restarts. Defaults to the group's setting. A stop ends
+                that wait.
             soon: Do not wait for the cells that have no hardware or are out of restarts.
 
         Raises:
@@ -276,7 +280,7 @@ class Membership(Fleet):
             with self.changed:
                 missing = self.coming(soon=soon) or self._empty()  # One may have just started.
                 awaited = [] if soon else self._recently_lost()
-                if not ((missing or awaited) and (self.wait if wait is None else wait)):
+                if not ((missing or awaited) and (self.wait if wait is None else wait)) or self.is_stopping():
                     return
                 # A restart attempt costs nothing while the step would wait for that cell anyway.
                 with self._waiting_for([cell for cell in missing if cell not in awaited]):

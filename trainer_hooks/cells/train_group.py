@@ -320,7 +320,7 @@ class TrainGroup(Membership):
                 joining=len(coming) + len(self._empty()),
             )
             if patience_s:
-                self.changed.wait_for(lambda: not self.coming(soon=True), patience_s)
+                self.changed.wait_for(lambda: not self.coming(soon=True) or self.is_stopping(), patience_s)
             return bool(patience_s)
 
     @contextmanager

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 
 from megatron_rollout import __version__
 from megatron_rollout.runtime.driver_exit import exit_now
@@ -28,7 +29,8 @@ def main(argv: Sequence[str] | None = None, *, keeps_ray: bool = False) -> int:
         try:
             return _run(argv, keeps_ray)
         except KeyboardInterrupt:
-            print("interrupted; everything was ended", file=sys.stderr)
+            with suppress(OSError):  # Ctrl-C also ends the reader of a pipe.
+                print("interrupted; everything was ended", file=sys.stderr)
             return STOPPED
 
 

@@ -7,9 +7,7 @@ import json
 import logging
 import math
 import os
-import shlex
 import shutil
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
@@ -21,13 +19,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from megatron_rollout.model.config_summary import changed_settings
-from megatron_rollout.runtime.directories import write_atomically
-from trainer_hooks.arguments import OPTIMIZER_OPTIONS
+from megatron_rollout.runtime.directories import set_aside, write_atomically
 from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import death_of, first_line
 from trainer_hooks.events.formats import CHECKPOINT_FORMAT
+from trainer_hooks.events.log import sync_directory
 from trainer_hooks.migrations.built_in import migrate_data_position
 from trainer_hooks.samples.ahead import OpenRollouts
 from trainer_hooks.stop.ending import CANCELLED, Ending
@@ -35,13 +33,18 @@ from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer.checkpoint_files import (
     KEPT_OPTIONS,
     STATE,
+    checkpoint_of,
     complete,
+    loadable,
     model_dimensions,
     read_state,
+    recorded_options,
+    rollout_of,
     save_directory,
     shards,
 )
 from trainer_hooks.trainer.data import PromptData, Sample
+from trainer_hooks.trainer.origin import command_with
 from trainer_hooks.trainer.spill import Spill
 from trainer_hooks.trainer.step.driver import ModelGroup
 
@@ -93,11 +96,14 @@ class Checkpoints:
         self._abandoned = False
         self._last_end: _RolloutEnd | None = None
         self._published: _RolloutEnd | None = None
-        #: The optimizer's options and the run's length, where the command differs from the loaded checkpoint.
+        self._options = recorded_options(args)
+        #: The options in which the command differs from the loaded checkpoint.
         self.changed_options: list[str] = []
+        #: By role, the next step's learning rate as the loaded checkpoint had it, and as it is now.
+        self.next_rates: dict[str, tuple[float, float]] = {}
         #: The first checkpoint that was loaded, and its state, which has the digests of its files.
         self._origin: tuple[Path, dict[str, Any]] | None = None
-        for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
+        for unfinished in self.directory.glob("rollout-*.partial") if self._saves else ():  # Left by a dead driver.
             shutil.rmtree(unfinished)
         self.open_rollouts: OpenRollouts[Sample] = OpenRollouts(args, args.rollout_batch_size, prompts=prompts.prompts)
         self._open_json = self._thread.submit(str)
@@ -138,10 +144,10 @@ class Checkpoints:
         self._open_json = self._thread.submit(str, text if self.open_rollouts.groups else "")
 
     def resume(self) -> int:
-        """Restore the newest checkpoint in `--load` and return the next rollout id, which is 0 without `--load`."""
+        """Restore the checkpoint that `--load` or `--from` selects. Return the next rollout id, which is 0 without one."""
         if self.args.load is None:
             return 0
-        return self._restore(complete(Path(self.args.load)))
+        return self._restore(loadable(self.args))
 
     def recover(self, cause: NoLiveCells) -> int:
         """Restore the newest checkpoint after all trainer cells were lost, and return the next rollout id.
@@ -160,11 +166,11 @@ class Checkpoints:
                 group.kill_stuck_cells()
         checkpoints = self._resumable()
         if not checkpoints or not self.args.use_fault_tolerance:
-            raise RunLost(f"{cause}; {_hint(checkpoints)}") from cause
+            raise RunLost(f"{cause}; {self._hint(checkpoints)}") from cause
         try:
             return self._restore(checkpoints)
         except (NoLiveCells, CheckpointDamaged) as error:
-            raise RunLost(f"{error}; {_hint(checkpoints)}") from error
+            raise RunLost(f"{error}; {self._hint(checkpoints)}") from error
 
     def can_recover(self) -> bool:
         """Return whether there is a checkpoint to recover from, or the live cells could save one now."""
@@ -176,7 +182,7 @@ class Checkpoints:
         return end if self._saves and end is not None and end.steps == self._steps() else None
 
     def _is_saved(self, end: _RolloutEnd) -> bool:
-        return self._published is end  # A folder of that name may be a damaged one that a resume has skipped.
+        return self._published is end  # A folder of that name may be an incomplete one.
 
     def _save_last_rollout(self) -> str:
         """Complete a save in progress, and save the last trained rollout. Return why it has no checkpoint, or ""."""
@@ -191,9 +197,6 @@ class Checkpoints:
             return f"its last save has failed ({first_line(error)})"
         self._settle(wait=True)
         return ""
-
-    def _optimizer_options(self) -> dict[str, Any]:
-        return {f"--{name.replace('_', '-')}": getattr(self.args, name, None) for name in OPTIMIZER_OPTIONS}
 
     def _steps(self) -> dict[str, Position | None]:
         return {role: self.actor.arbiter.committed.get(role) for role in self.groups}
@@ -219,7 +222,7 @@ class Checkpoints:
             self._thread.submit(int).result(_SPILL_S)
         except TimeoutError:
             problem = f"{self.spill.directory} was not written within {_SPILL_S:g} s; check that its disk responds"
-            raise RunLost(f"{problem}; {_hint(self._resumable())}") from None
+            raise RunLost(f"{problem}; {self._hint(self._resumable())}") from None
 
     def _restore(self, found: list[Path]) -> int:
         """Load the newest undamaged checkpoint and return the next rollout id."""
@@ -228,15 +231,19 @@ class Checkpoints:
             try:
                 state = read_state(checkpoint)
                 for role, group in self.groups.items():
-                    group.restart_from(str(checkpoint / role), state["files"][role])
+                    self.next_rates[role] = group.restart_from(str(checkpoint / role), state["files"][role])
                 break
             except CheckpointDamaged as damage:
                 logger.warning("skipping %s: %s", checkpoint, first_line(damage))
                 if checkpoint == found[0]:
                     raise
+        # Retention must not count these as newer, nor a save replace them. Their storage may only have failed for a moment.
+        for damaged in found[found.index(checkpoint) + 1 :]:
+            if self._saves and damaged.parent.resolve() == self.directory.resolve():
+                set_aside(damaged)
         self._origin = self._origin or (checkpoint, state)
         self._last_end = None
-        self.changed_options = changed_settings(state.get("optimizer", {}), self._optimizer_options())
+        self.changed_options = changed_settings(state["options"], self._options)
         self.actor.version = max(self.actor.version, state["version"])  # Rollout cells may hold a later version.
         # Rollouts accepted after the checkpoint are read from the spill, or generated again if they are missing.
         lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
@@ -286,7 +293,7 @@ class Checkpoints:
         """Return a sentence on how to go on from the latest checkpoint, or "" if there is none."""
         if not (checkpoints := complete(self.directory) if self._saves else []):
             return ""
-        how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(checkpoints)
+        how = "the same command resumes from it" if "output_dir" in self.args.given else self._hint(checkpoints)
         return f"The latest checkpoint is {checkpoints[-1]}; {how}"
 
     def _settle(self, *, wait: bool) -> None:
@@ -308,18 +315,22 @@ class Checkpoints:
         next(as_completed([copied, writing]))
         if not copied.done():
             self._writing = None
+            shutil.rmtree(self._partial(end), ignore_errors=True)
             writing.result()
         return writing
 
+    def _partial(self, end: _RolloutEnd) -> Path:
+        return checkpoint_of(self.directory, end.rollout_id).with_suffix(".partial")
+
     def _save(self, end: _RolloutEnd, copied: Future[None]) -> None:
         """Let a cell of each role copy its state, set `copied`, and publish the checkpoint once the files are written."""
-        partial = self.directory / f"rollout-{end.rollout_id:07d}.partial"
+        partial = self._partial(end)
         shutil.rmtree(partial, ignore_errors=True)
         began = time.monotonic()
         savings = {}
         for role, group in self.groups.items():
             (partial / role).mkdir(parents=True)
-            savings[role] = group.begin_save(str(partial / role))
+            savings[role] = group.begin_save(str(partial / role), end.steps[role])
         state = {
             "format": CHECKPOINT_FORMAT,
             "run": self.run,
@@ -328,7 +339,8 @@ class Checkpoints:
             "model": model_dimensions(self.args),
             "configs": getattr(self.args, "configs", {}),
             "shards": shards(self.args),
-            "optimizer": self._optimizer_options(),
+            "options": self._options,
+            "origin": self.args.origin,
             "rollout_id": end.rollout_id,
             "version": self.actor.version,
             "data": end.data_position,
@@ -340,8 +352,11 @@ class Checkpoints:
             files = {role: digests() for role, digests in savings.items()}
             write_atomically(partial / STATE, json.dumps({**state, "files": files}, indent=1))
             target = partial.with_suffix("")
-            shutil.rmtree(target, ignore_errors=True)
+            for directory in (*(partial / role for role in files), partial):
+                sync_directory(directory)
+            set_aside(target)
             os.replace(partial, target)
+            sync_directory(self.directory)  # Only a durable checkpoint may replace the older ones.
             self._published = end
         except Exception as error:  # The cells still hold the state, so the save can be retried.
             shutil.rmtree(partial, ignore_errors=True)
@@ -359,15 +374,12 @@ class Checkpoints:
         for old in complete(self.directory)[: -self.args.save_retain]:
             shutil.rmtree(old)
         oldest = complete(self.directory)[0]  # The fallback if newer checkpoints are damaged.
-        self.spill.forget_through(int(oldest.name.split("-")[1]))
+        self.spill.forget_through(rollout_of(oldest))
 
-
-def _hint(found: list[Path]) -> str:
-    """Return the command line that resumes or restarts this run."""
-    words = ["python", "-m", "trainer_hooks.trainer", *sys.argv[1:]]
-    while "--load" in words:
-        at = words.index("--load")
-        del words[at : at + 2]
-    if not found:
-        return f"there is no checkpoint (see --save-interval); start again with: {shlex.join(words)}"
-    return f"go on with: {shlex.join([*words, '--load', str(found[-1].parent)])}"
+    def _hint(self, found: list[Path]) -> str:
+        """Return the command line that resumes or restarts this run."""
+        if not found:
+            return f"there is no checkpoint (see --save-interval); start again with: {command_with({'--load': None})}"
+        if self.args.from_rollout is not None and found == loadable(self.args):
+            return f"start again with: {command_with({})}"
+        return f"go on with: {command_with({'--load': str(found[-1].parent)})}"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import logging
 import math
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,16 +25,17 @@ from trainer_hooks.events.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.events.log import iter_events
 from trainer_hooks.migrations.built_in import migrate_data_position, migrate_rank_state, migrate_run_state
 from trainer_hooks.trainer.data import PromptData
-from trainer_hooks.trainer.options import training_dtype
+from trainer_hooks.trainer.options import build_parser, training_dtype
 from trainer_hooks.trainer.spill import Spill
-
-logger = logging.getLogger(__name__)
+from trainer_hooks.trainer.task import task_files
 
 #: The driver's state. It is written last, so its presence marks a checkpoint as complete.
 STATE = "run.json"
 #: The options whose defaults have changed between releases. A checkpoint records their values, and a resumed run keeps
 #: those unless the command line sets them.
 KEPT_OPTIONS = frozenset({"tool_key", "kl_loss_type", "task_defaults"})
+#: The options that say where a launch reads and writes, and not how it trains.
+_PLACES = frozenset({"output_dir", "save", "load", "from_run", "save_hf", "ray_address"})
 _FIELDS = {"run": str, "shards": str, "rollout_id": int, "version": int, "data": dict, "steps": dict, "files": dict}
 _DIMENSIONS = ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups", "vocab_size")
 
@@ -47,7 +47,29 @@ def save_directory(args: argparse.Namespace) -> Path:
 
 def complete(directory: Path) -> list[Path]:
     """List the complete checkpoints in `directory`, oldest first."""
-    return sorted(p.parent for p in directory.glob(f"rollout-*/{STATE}") if not p.parent.name.endswith(".partial"))
+    found = (path.parent for path in directory.glob(f"rollout-*/{STATE}"))
+    return sorted(path for path in found if path.name.removeprefix("rollout-").isdecimal())
+
+
+def checkpoint_of(directory: Path, rollout_id: int) -> Path:
+    """Return the path of the checkpoint that follows a rollout."""
+    return directory / f"rollout-{rollout_id:07d}"
+
+
+def rollout_of(checkpoint: Path) -> int:
+    """Return the last rollout that a complete checkpoint holds."""
+    return int(checkpoint.name.removeprefix("rollout-"))
+
+
+def loadable(args: argparse.Namespace) -> list[Path]:
+    """List the checkpoints that the launch may begin with, oldest first. A branch has no choice."""
+    directory = Path(args.load)
+    return complete(directory) if args.from_rollout is None else [checkpoint_of(directory, args.from_rollout)]
+
+
+def load_option(args: argparse.Namespace) -> str:
+    """Return the option that has selected the checkpoint, for messages."""
+    return "--load" if args.from_rollout is None else "--from"
 
 
 def read_state(checkpoint: Path) -> dict[str, Any]:
@@ -84,7 +106,7 @@ def has_reference(args: argparse.Namespace) -> bool:
 def _newest(args: argparse.Namespace, *, verify: bool) -> tuple[Path, dict[str, Any]]:
     """Find the newest undamaged checkpoint in `--load`. With `verify`, the digests of its rank files must match too."""
     problems = []
-    for checkpoint in reversed(complete(Path(args.load))):
+    for checkpoint in reversed(loadable(args)):
         try:
             state = read_state(checkpoint)
             if verify:
@@ -94,7 +116,8 @@ def _newest(args: argparse.Namespace, *, verify: bool) -> tuple[Path, dict[str, 
             return checkpoint, state
         except CheckpointDamaged as error:
             problems.append(str(error))
-    raise ValueError(f"--load {args.load}: {'; '.join(problems) or 'the directory has no complete checkpoint'}")
+    none = "the directory has no complete checkpoint; --from takes a run's directory or one checkpoint"
+    raise ValueError(f"{load_option(args)} {args.load}: {'; '.join(problems) or none}")
 
 
 def shards(args: argparse.Namespace) -> str:
@@ -114,49 +137,27 @@ def model_configs(args: argparse.Namespace) -> dict[str, Any]:
     return summarize_config(args.hf_checkpoint) | critic
 
 
+def recorded_options(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the options that a checkpoint records, as JSON values, so that a resume can list its changes."""
+    omitted = _PLACES | (task_files(Path()).keys() - args.given)  # The built-in task's files move with the run.
+    actions = [action for action in build_parser()._actions if action.dest in vars(args).keys() - omitted]
+    return dict(json.loads(json.dumps({action.option_strings[0]: getattr(args, action.dest) for action in actions})))
+
+
 def saves_where_it_loads(args: argparse.Namespace) -> bool:
-    """Return whether `--load` is the directory in which this run saves its checkpoints."""
-    return args.load is not None and Path(args.load).resolve() == save_directory(args).resolve()
+    """Return whether `--load` resumes from the directory in which this run saves its checkpoints."""
+    is_resume = args.load is not None and args.from_rollout is None
+    return is_resume and Path(args.load).resolve() == save_directory(args).resolve()
 
 
 def goes_on(args: argparse.Namespace) -> bool:
     """Return whether `--load` resumes the run whose event log is in the output directory."""
     log = Path(args.output_dir) / "events.jsonl"
-    if args.load is None or not log.exists():
+    if args.load is None or args.from_rollout is not None or not log.exists():
         return False
     with open(log) as file, suppress(ValueError, KeyError):
         return bool(json.loads(file.readline())["run"] == loaded_state(args)["run"])
     return False
-
-
-def resume_interrupted(args: argparse.Namespace) -> None:
-    """If an explicit `--output-dir` holds an unfinished run, point `--load` at that run's checkpoints.
-
-    This applies only to a command that would otherwise be rejected for saving into a directory that has checkpoints.
-    If the run has no checkpoint, a warning says what is lost.
-    """
-    log, resume_args = Path(args.output_dir) / "events.jsonl", copy(args)
-    resume_args.load = str(save_directory(args))
-    if "output_dir" not in args.given or not log.exists() or goes_on(args):
-        return
-    finished, last_rollout = False, -1
-    with suppress(ValueError):  # A resume reports a damaged log later, and a new run sets it aside.
-        for event in iter_events(log):
-            if event.kind in ("run_started", "run_finished"):
-                finished = event.kind == "run_finished"
-            elif event.kind == "committed":
-                last_rollout = event["rollout_id"]
-    if finished:
-        return
-    if (args.save or args.save_interval) and goes_on(resume_args):
-        logger.warning("Resuming the unfinished run in %s from %s.", args.output_dir, resume_args.load)
-        args.load = resume_args.load
-    elif last_rollout >= 0 and not complete(Path(resume_args.load)):
-        logger.warning(
-            "The unfinished run in %s has no checkpoint, so its training up to rollout %d cannot be resumed. "
-            "Set or lower --save-interval to prevent this.",
-            args.output_dir, last_rollout,
-        )  # fmt: skip
 
 
 def first_day(args: argparse.Namespace) -> datetime:
@@ -164,48 +165,60 @@ def first_day(args: argparse.Namespace) -> datetime:
     return datetime.now() if args.load is None else datetime.fromisoformat(loaded_state(args)["data"]["day"])
 
 
-def check_checkpoints(args: argparse.Namespace, prompts: PromptData) -> None:
-    """Raise ValueError if `--load` cannot resume this run, or if the run would save among another run's checkpoints."""
-    if args.load is not None:
-        _check_load(args, prompts)
-    directory = save_directory(args)
-    if (args.save or args.save_interval) and not saves_where_it_loads(args) and (checkpoints := complete(directory)):
-        option = "--save" if args.save else "--output-dir"
-        raise ValueError(
-            f"{option}: {directory} holds checkpoints of another run, up to {checkpoints[-1].name}; "
-            f"resume it (--load {directory}) or save somewhere else"
-        )
-
-
-def _check_load(args: argparse.Namespace, prompts: PromptData) -> None:
+def check_load(args: argparse.Namespace, prompts: PromptData) -> None:
+    """Raise ValueError if this run cannot go on from the checkpoint that `--load` or `--from` has selected."""
+    option = load_option(args)
     checkpoint, state = _newest(args, verify=True)
+    if args.from_rollout is not None and 0 < args.num_rollout <= args.from_rollout + 1:
+        raise ValueError(
+            f"--from: {checkpoint} has trained {args.from_rollout + 1} rollouts, so --num-rollout {args.num_rollout} "
+            "leaves none for the branch; raise it, or set it to 0 to only evaluate or export"
+        )
     if (saved := state["shards"]) != (now := shards(args)):
-        raise ValueError(f"--load: {args.load} was saved by cells of {saved}, but this run has {now}")
+        raise ValueError(f"{option}: {args.load} was saved by cells of {saved}, but this run has {now}")
     try:
         copy(prompts).load_state_dict(migrate_data_position(state["data"], prompts))
     except ValueError as error:
-        raise ValueError(f"--load: {error}") from error
+        raise ValueError(f"{option}: {error}") from error
     except KeyError as error:
-        raise ValueError(f"--load: {checkpoint / STATE} is damaged: its data position has no {error}") from error
+        raise ValueError(f"{option}: {checkpoint / STATE} is damaged: its data position has no {error}") from error
     if args.use_critic and "critic" not in state["files"]:
-        raise ValueError(f"--load: {checkpoint} has no critic, but this run needs one; use the saved run's options")
+        raise ValueError(f"{option}: {checkpoint} has no critic, but this run needs one; use the saved run's options")
     settings = _settings_of_ranks(checkpoint, state) | state.get("model", {})
     current: dict[str, Any] = model_dimensions(args) | {"use_distributed_optimizer": args.use_distributed_optimizer}
     current["dtype"] = training_dtype(args)
     if changed := changed_settings(settings, current):
-        raise ValueError(f"--load: {checkpoint} was saved with {', '.join(changed)}; use its model and options")
+        raise ValueError(f"{option}: {checkpoint} was saved with {', '.join(changed)}; use its model and options")
     for role in ("actor", "critic") if args.use_critic else ("actor",):
         if files := state["files"].get(role):
             _check_weights(args, checkpoint / role, sorted(files), critic=role == "critic")
+            check_schedule(args, _mapped_rank(checkpoint / role / min(files))["scheduler"], state["rollout_id"] + 1)
     changed = changed_settings(state.get("configs", {}), model_configs(args))
     if changed and (goes_on(args) or saves_where_it_loads(args)):
         raise ValueError(
-            f"--load: {checkpoint} was trained with {', '.join(changed)}; use its model, or change that setting in a "
-            f"new run, with --load {args.load}, a new --output-dir and a new --save"
+            f"{option}: {checkpoint} was trained with {', '.join(changed)}; use its model, or change that setting in a "
+            f"new run, with --from {args.load}, a new --output-dir and a new --save"
         )
     if goes_on(args):
         deque(iter_events(Path(args.output_dir) / "events.jsonl"), maxlen=0)  # Reading verifies the log.
         Spill(Path(args.output_dir) / "spill", args).check_formats()
+
+
+def check_schedule(args: argparse.Namespace, saved: Mapping[str, Any], start: int) -> None:
+    """Raise ValueError if the learning rate's decay ends early only because the command differs from the `saved` one.
+
+    The schedule counts optimizer steps, so fewer steps per rollout shorten it while its position stays.
+    """
+    taken, left = saved["num_steps"], (args.num_rollout - start) * args.num_steps_per_rollout
+    old_end = math.inf if saved["lr_decay_style"] == "constant" else saved["lr_decay_steps"]
+    length = max(args.lr_decay_iters or args.num_rollout * args.num_steps_per_rollout, saved["lr_warmup_steps"] + 1)
+    end = math.inf if args.lr_decay_style == "constant" else length
+    needed = taken + (1 if args.lr_decay_iters else left)
+    if left > 0 and taken < old_end != end < needed:
+        raise ValueError(
+            f"{load_option(args)}: the checkpoint has taken {taken} optimizer steps and {left} are left, but with this "
+            f"command the learning rate has decayed to --min-lr after step {end}; pass --lr-decay-iters {taken + left}"
+        )
 
 
 def _check_weights(args: argparse.Namespace, directory: Path, files: list[str], *, critic: bool) -> None:
@@ -217,7 +230,7 @@ def _check_weights(args: argparse.Namespace, directory: Path, files: list[str], 
     # The ranks of a pipeline stage are consecutive.
     stages = [_mapped_rank(directory / files[stage * len(files) // pp])["model"] for stage in range(pp)]
     if mismatch := next(weight_mismatches(stages, read_architecture(source), tp, critic=critic), None):
-        raise ValueError(f"--load: {directory} was saved with {mismatch}; use its model and options")
+        raise ValueError(f"{load_option(args)}: {directory} was saved with {mismatch}; use its model and options")
 
 
 def weight_mismatches(

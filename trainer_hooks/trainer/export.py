@@ -1,4 +1,4 @@
-"""Keep `--save-hf` from replacing anything but an earlier export of the same run."""
+"""Keep `--save-hf` from replacing anything but an export of the same run after fewer rollouts."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from pathlib import Path
 
 from megatron_rollout.model.checkpoint import INDEX
 from megatron_rollout.runtime.directories import claim, write_atomically
-from trainer_hooks.trainer.checkpoint_files import goes_on, loaded_state, saves_where_it_loads
+from trainer_hooks.trainer.checkpoint_files import goes_on, loaded_state
+from trainer_hooks.trainer.origin import StoredRun
 
-#: This file lists the runs that may replace the export. A `--load` into a new `--output-dir` gives a run a new ID.
+#: This file names the run that exports here. Release 0.7.0 listed several, of which the last has exported.
 _OWNERS = ".runs"
 
 
 def check_target(args: argparse.Namespace) -> None:
-    """Raise ValueError if `--save-hf` would overwrite an input model or another run's export, or mix with other files."""
+    """Raise ValueError if `--save-hf` would overwrite an input model, other files, or an export but its own."""
     for option, source in {"--hf-checkpoint": args.hf_checkpoint, "--critic-load": args.critic_load}.items():
         if source is not None and os.path.realpath(source) == os.path.realpath(args.save_hf):
             raise ValueError(f"--save-hf {args.save_hf} is {option}, which it would replace")
@@ -23,27 +24,23 @@ def check_target(args: argparse.Namespace) -> None:
         claim(Path(args.save_hf))
     except ValueError as error:
         raise ValueError(f"--save-hf: {error}") from error
-    if Path(args.save_hf, INDEX).exists() and not _is_own(args):
-        raise ValueError(
-            f"--save-hf: {args.save_hf} holds the export of another run; choose a new directory, or delete it"
-        )
+    if Path(args.save_hf, INDEX).exists() and (whose := _whose_export(args)):
+        raise ValueError(f"--save-hf: {args.save_hf} holds {whose}; choose a new directory, or delete it")
 
 
-def _is_own(args: argparse.Namespace) -> bool:
-    if not (goes_on(args) or saves_where_it_loads(args)):
-        return False
-    owners = _owners(args.save_hf)
-    return not owners or loaded_state(args)["run"] in owners  # Releases up to 0.6.0 listed no runs.
+def _whose_export(args: argparse.Namespace) -> str:
+    """Describe the export in `--save-hf`, or return "" if this launch ends with the same weights or with later ones."""
+    file = Path(args.save_hf, _OWNERS)
+    if not file.exists():  # Releases up to 0.6.0 wrote none.
+        return "an export that does not name its run"
+    if not goes_on(args) or file.read_text().split()[-1:] != [(state := loaded_state(args))["run"]]:
+        return "the export of another run"
+    exported = StoredRun.read(args.output_dir).finished
+    if state["rollout_id"] + 1 < exported >= args.num_rollout:
+        return f"this run's export after {exported} rollouts, which an earlier checkpoint must not replace"
+    return ""
 
 
 def note_owner(directory: str, run: str) -> None:
     """Record that `run` will export to `directory`, which `check_target` has accepted."""
-    if not Path(directory, INDEX).exists():
-        write_atomically(Path(directory, _OWNERS), run)
-    elif owners := _owners(directory):
-        write_atomically(Path(directory, _OWNERS), "\n".join(dict.fromkeys([*owners, run])))
-
-
-def _owners(directory: str) -> list[str]:
-    file = Path(directory, _OWNERS)
-    return file.read_text().split() if file.exists() else []
+    write_atomically(Path(directory, _OWNERS), run)

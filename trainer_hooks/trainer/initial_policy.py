@@ -14,7 +14,7 @@ from pathlib import Path
 
 from megatron_rollout.model.checkpoint import INDEX
 from trainer_hooks.failures import optional_file
-from trainer_hooks.trainer.checkpoint_files import has_reference, loaded_state, save_directory
+from trainer_hooks.trainer.checkpoint_files import has_reference, load_option, loaded_state, save_directory
 from trainer_hooks.trainer.options import needs_reference
 from trainer_hooks.trainer.step.driver import ModelGroup
 
@@ -43,9 +43,9 @@ def find_initial_policy(args: argparse.Namespace) -> None:
         args.reference_checkpoint = str(policy.absolute())
     elif not has_reference(args):
         raise ValueError(
-            f"--load {args.load} has no reference model for the KL term, because the saved run had no KL term and "
-            "its warmed-up initial policy is missing; resume without the term, or export the policy with --save-hf and "
-            "start a new run from that"
+            f"{load_option(args)} {args.load} has no reference model for the KL term, because the saved run had no KL "
+            "term and its warmed-up initial policy is missing; resume without the term, or export the policy with "
+            "--save-hf and start a new run from that"
         )
 
 

@@ -73,9 +73,9 @@ def _launch(job: Job, report: Report, started: ExitStack) -> Ending | None:
         train(job, runtime, checkpoints, report)
         listener.begin_exit()
         return None
-    except (Exception, KeyboardInterrupt) as error:
+    except BaseException as error:
         listener.begin_exit()
-        details = save_traceback(error, args.output_dir) if isinstance(error, Exception) else ""
+        details = "" if isinstance(error, KeyboardInterrupt) else save_traceback(error, args.output_dir)
         ending = Ending("failed", first_line(error))
         if checkpoints is not None and runtime.fleet.has_broken_weights:
             ending = replace(ending, unsaved="its weights make every server compute NaN")
@@ -112,6 +112,8 @@ def train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) 
         report.note(f"resumed after {start} rollouts; {left} of --num-rollout {args.num_rollout} are left")
     if checkpoints.changed_options:
         report.note(f"the command changes {', '.join(checkpoints.changed_options)}")
+    for role, (saved, now) in checkpoints.next_rates.items():
+        report.note(f"the {role}'s next learning rate is {now:g}" + f", and was {saved:g}" * (saved != now))
     runtime.profile.resumed(start)
     runtime.finish_generation()
     if start == 0 and job.warmup:

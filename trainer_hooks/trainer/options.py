@@ -25,15 +25,7 @@ from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.runtime.device import on_gpu, runs_triton
 from megatron_rollout.sharding.packing import packing_problems
 from trainer_hooks import arguments
-from trainer_hooks.arguments import (
-    BACKENDS,
-    add_cell_arguments,
-    add_engine_arguments,
-    add_skipping_argument,
-    amount,
-    fraction,
-    out_of_range,
-)
+from trainer_hooks.arguments import BACKENDS, amount, fraction, out_of_range, run_point
 from trainer_hooks.cells.faults import parse_fault
 from trainer_hooks.failures import reject_usage
 from trainer_hooks.samples.zero_advantages import SKIP
@@ -83,9 +75,9 @@ def build_parser() -> argparse.ArgumentParser:
     _add_training(parser)
     _add_critic(parser)
     _add_run(parser)
-    add_engine_arguments(parser, entry_point="trainer")
-    add_cell_arguments(parser)
-    add_skipping_argument(parser)
+    arguments.add_engine_arguments(parser, entry_point="trainer")
+    arguments.add_cell_arguments(parser)
+    arguments.add_skipping_argument(parser)
     _add_rollout_cells(parser)
     parser._action_groups.sort(key=lambda group: (group.title or "").startswith("Advanced"))
     return parser
@@ -115,7 +107,7 @@ def _add_model_and_data(parser: argparse.ArgumentParser) -> None:
 
 def _add_rollout(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Rollout")
-    add("--num-rollout", natural, "Number of rollouts. 0 only evaluates.", 100)
+    add("--num-rollout", natural, "Number of rollouts. 0 only evaluates and exports.", 100)
     add("--rollout-batch-size", count, "Prompts per rollout.", 32)
     add("--n-samples-per-prompt", count, "Responses per prompt.", 8)
     add("--rollout-max-response-len", count, "Maximum tokens per response.", 1024)
@@ -213,11 +205,9 @@ def _add_run(parser: argparse.ArgumentParser) -> None:
     add("--save", directory, "Checkpoint directory (default: OUTPUT_DIR/checkpoints with --save-interval).")
     add("--save-interval", count, "Rollouts between checkpoints.")
     add("--load", directory, "Resume from the newest complete checkpoint in this directory.")
-    add(
-        "--save-hf",
-        directory,
-        "Export the final policy in Hugging Face format. It replaces only this run's earlier export.",
-    )
+    branch = "Begin a new run from the newest checkpoint of another, or from that of its rollout N."
+    add("--from", run_point, branch, dest="from_run", metavar="RUN[:N]")
+    add("--save-hf", directory, "Export the final policy in Hugging Face format. Only its own run replaces an export.")
     add = option_group(parser, "Advanced: layout and run")
     add("--trainer-cell-size", count, "Ranks per trainer cell (default: TP x PP x CP).")
     fewer = "GPU fraction per process. Below 1, single-rank cells share a GPU, which is useful for testing."
@@ -273,6 +263,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     if not args.given & {"rollout_backend", "rollout_external_engine_addrs"}:
         args.rollout_backend = "megatron"
     args.output_dir = directory(args.output_dir)
+    args.from_rollout = args.origin = None  # See `choose_start`.
     args.task_defaults = {"grpo": RECIPE, "ppo": PPO_RECIPE}  # A checkpoint replaces them with its own.
     args.use_critic = args.use_critic or args.advantage_estimator == "ppo"
     for name in (*(f"rollout_{n}" for n in _LAYOUT[:2]), *(f"critic_{n}" for n in _LAYOUT)):
@@ -432,8 +423,8 @@ def _conflicts(args: argparse.Namespace) -> Iterator[str]:
             "--n-samples-per-prompt 1: --advantage-estimator grpo learns from how the samples of one prompt differ, so "
             "there is nothing to learn; give 2 or more, or another estimator (ppo, reinforce_plus_plus)"
         )
-    if args.num_rollout == 0 and args.hf_checkpoint and not args.eval_prompt_data:
-        yield "--num-rollout 0 needs --eval-prompt-data: it only evaluates"
+    if args.num_rollout == 0 and args.hf_checkpoint and not (args.eval_prompt_data or args.save_hf):
+        yield "--num-rollout 0 needs --eval-prompt-data or --save-hf: it only evaluates and exports"
     if args.rm_type and args.custom_rm_path:
         yield f"--rm-type {args.rm_type}: --custom-rm-path {args.custom_rm_path} overrides it; choose one"
     if args.warmup_data and args.hf_checkpoint and not args.label_key:

@@ -4,7 +4,6 @@ import csv
 import glob
 import gzip
 import json
-import logging
 import re
 import zlib
 from collections.abc import Iterable, Iterator
@@ -119,10 +118,9 @@ def _table_records(text: str, source: str, columns: Columns) -> Iterator[tuple[s
     newline = "" if re.search(r"(?<!\r)\n", text) and not columns.legacy else None
     lines = StringIO(text.removesuffix("\x1a"), newline=newline).readlines()
     start, delimiter, names = _header(lines, source, columns)
-    for name in {name for name in names if name and names.count(name) > 1}:
-        if name in columns.required:
+    for name in columns.to_read(dict.fromkeys(filter(None, names), "string")):
+        if names.count(name) > 1:
             raise ValueError(f"{source}, line {start + 1}: two columns are called {name!r}; rename one")
-        logging.getLogger(__name__).warning("%s has two columns called %r; only the last is read.", source, name)
     is_plain = delimiter == "\t" and _has_plain_quotes(lines[start:], source, legacy=columns.legacy)
     quoting = csv.QUOTE_NONE if is_plain else csv.QUOTE_MINIMAL
     is_padded = f"{delimiter} " in lines[start]

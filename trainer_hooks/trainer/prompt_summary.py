@@ -17,15 +17,12 @@ _LISTED = 10
 
 
 def summarize(args: Namespace, prompts: PromptData, held_out: PromptData | None, warmup: PromptData | None) -> None:
-    """Print the files that the command names, and warn about repeated and held-out prompts."""
+    """Print the files that the command names, and warn about repeated prompts."""
     for name, data in dict(prompt_data=prompts, eval_prompt_data=held_out, warmup_data=warmup).items():
         if data is not None and name in args.given:  # The others belong to the built-in task.
             print_files(data)
     for data in filter(None, (prompts, held_out)):  # A warm-up may give one prompt several answers.
         warn_about_duplicates(data)
-    if held_out is not None and args.num_rollout:
-        for data in filter(None, (prompts, warmup)):
-            warn_about_overlap(held_out, data)
 
 
 def print_files(data: PromptData) -> None:
@@ -57,16 +54,23 @@ def warn_about_duplicates(data: PromptData) -> None:
         )  # fmt: skip
 
 
-def warn_about_overlap(held_out: PromptData, trained: PromptData) -> None:
-    """Warn if held-out prompts are among the `trained` ones."""
-    files = {content: file for content, _, file in _contents(trained)}
-    shared = [(text, files[content]) for content, text, _ in _contents(held_out) if content in files]
-    if shared:
-        logger.warning(
-            "%s: %d of %d held-out prompts are also in %s, such as %.80r in %s. Remove them there, or the evaluation "
-            "overstates what was learned.",
-            held_out.option, len(shared), len(held_out.prompts), trained.option, *shared[0],
-        )  # fmt: skip
+def check_held_out(
+    args: Namespace, held_out: PromptData | None, trained: Sequence[PromptData | None], *, is_under_way: bool
+) -> None:
+    """Raise ValueError if held-out prompts are among the `trained` ones. A run that `is_under_way` only gets a warning."""
+    if held_out is None or not args.num_rollout:
+        return
+    for data in filter(None, trained):
+        files = {content: file for content, _, file in _contents(data)}
+        if shared := [(text, files[content]) for content, text, _ in _contents(held_out) if content in files]:
+            problem = (
+                f"{held_out.option}: {len(shared)} of {len(held_out.prompts)} held-out prompts are also in "
+                f"{data.option}, such as {shared[0][0]!r:.80} in {shared[0][1]}. The evaluation would overstate what "
+                "was learned, so remove them from one of the two."
+            )
+            if not is_under_way:
+                raise ValueError(problem)
+            logger.warning(problem)
 
 
 def _contents(data: PromptData) -> Iterator[tuple[int, str, str]]:

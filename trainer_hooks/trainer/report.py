@@ -40,6 +40,12 @@ _LOGGED_PHASES = {
 }
 
 
+class _Console(Console):
+    def on_broken_pipe(self) -> None:
+        """Fall silent when the reader has gone, as `tee` does at Ctrl-C. rich would end the process before its save."""
+        self.quiet = True
+
+
 class Report:
     """Write one line of metrics.jsonl per rollout and per evaluation. A resumed run appends to the existing file.
 
@@ -53,7 +59,7 @@ class Report:
         self.path = self._metrics.path
         #: Appends an event to the run's log, once that is open.
         self.log_event: Callable[..., object] = lambda kind, **fields: None
-        self.console = Console(stderr=True)
+        self.console = _Console(stderr=True)
         self.rows: list[dict[str, Any]] = []
         self.evaluations: list[dict[str, Any]] = []
         self.signal = SignalWatch(total)
@@ -193,7 +199,7 @@ class Report:
         with optional_file(self.directory / "run.png"):
             files += f"\nplot:    {self.plot()}"
         with suppress(OSError):
-            Console().print(table, files, highlight=False, markup=False, soft_wrap=True)
+            _Console().print(table, files, highlight=False, markup=False, soft_wrap=True)
 
     def _logged_name(self, name: str) -> str:
         """Return a metric's name, with its suffix if it covers only the trained samples in some rollouts."""

@@ -110,6 +110,7 @@ class Runtime(RunBase[ModelGroup]):
             checksums=args.check_weights,
             colocated=args.colocate,
             model=model_name(args.hf_checkpoint) if "hf_checkpoint" in args.given else "built-in task",
+            **({"save": os.path.relpath(*map(os.path.realpath, (args.save, args.output_dir)))} if args.save else {}),
         )
         started.callback(self.store.close)
         self._start_cells(started)

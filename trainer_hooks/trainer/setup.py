@@ -20,16 +20,16 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.runtime.device import gpu_count, on_gpu
 from megatron_rollout.runtime.directories import lock, set_aside
 from trainer_hooks.cells.faults import parse_fault
+from trainer_hooks.events.heartbeat import other_driver
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.trainer.advice import warn_about_options, warn_about_prompts
 from trainer_hooks.trainer.checkpoint_files import (
     KEPT_OPTIONS,
-    check_checkpoints,
+    check_load,
     first_day,
     goes_on,
     loaded_state,
     model_configs,
-    resume_interrupted,
 )
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.export import check_target
@@ -43,7 +43,8 @@ from trainer_hooks.trainer.options import (
     training_dtype,
     validate,
 )
-from trainer_hooks.trainer.prompt_summary import summarize
+from trainer_hooks.trainer.origin import choose_start
+from trainer_hooks.trainer.prompt_summary import check_held_out, summarize
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
 from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
@@ -77,7 +78,7 @@ def prepare(args: argparse.Namespace) -> Job:
         OSError, ValueError: An input is unusable. The message names the option, file and line.
     """
     validate(args)
-    resume_interrupted(args)
+    choose_start(args)
     with ExitStack() as opened, tempfile.TemporaryDirectory() as scratch:
         # With --load, nothing is written to the run's directories until every check has passed.
         if args.load is None:
@@ -95,7 +96,9 @@ def prepare(args: argparse.Namespace) -> Job:
         add_dimensions(args)
         tokenizer = read_tokenizer(args)
         prompts, held_out, warmup = read_prompts(args, tokenizer)
-        check_checkpoints(args, prompts)
+        if args.load is not None:
+            check_load(args, prompts)
+        check_held_out(args, held_out, [prompts, warmup], is_under_way=goes_on(args))
         args.configs = model_configs(args)
         find_initial_policy(args)
         for data in filter(None, (prompts, held_out)):
@@ -126,6 +129,8 @@ def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:
         OSError: A directory is not writable, or another run is writing it.
         ValueError: See `check_target`.
     """
+    if node := other_driver(Path(args.output_dir)):
+        raise OSError(f"--output-dir: another run is writing {args.output_dir}, on {node}")
     locked = set()
     for option, directory in (
         ("--output-dir", args.output_dir),

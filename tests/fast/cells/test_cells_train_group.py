@@ -212,6 +212,21 @@ def test_gather_waits_for_a_cell_that_starts_right_after_the_heals(tmp_path: Pat
         assert list(weights(group)) == [0, 1]
 
 
+def test_a_stop_ends_the_wait_for_a_replacement_and_the_survivor_finishes_the_rollout(tmp_path: Path) -> None:
+    may_start, stop = threading.Event(), threading.Event()
+    with group_of(2, tmp_path / "log", wait=True, is_stopping=stop.is_set) as (group, log):
+        group.build = lambda cell: may_start.wait(120.0)
+        group.cells[1].actors[0].worker.arm("before_vote", "SIGKILL", after=1)
+        log.listeners.append(lambda event: event.kind == "cell_restarted" and threading.Timer(0.1, stop.set).start())
+        train(group, log, 0, data := batches(3, 5))
+        assert stop.is_set() and group.cells[1].state is State.STARTING
+        assert weights(group) == {0: after(data)}
+        log.append("launch_ended", outcome="stopped", cause="SIGTERM", saved=0)
+        group.close()
+        may_start.set()
+    assert audit(read_events(tmp_path / "log")).problems == []
+
+
 def test_a_cell_that_is_suspended_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
     with group_of(2, tmp_path / "log") as (group, _):
         may_start, made = threading.Event(), []

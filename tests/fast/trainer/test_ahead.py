@@ -124,12 +124,13 @@ class Job:
         self.log.append("refit", version=self.version, trainer_cell=0, rollout_cell=0, ok=True)
         return [SimpleNamespace(ok=True, seconds=0.0)]
 
-    def begin_save(self, directory):
+    def begin_save(self, directory, step):
         Path(directory, "weights").write_text(json.dumps(self.trained))
         return dict
 
     def restart_from(self, directory, digests):
         self.trained = json.loads(Path(directory, "weights").read_text())
+        return 0.0, 0.0
 
     def train(self):
         self.checkpoints = checkpoints = Checkpoints(self.args, "run", self.groups, self.prompts)

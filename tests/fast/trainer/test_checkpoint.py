@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shutil
 import threading
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,10 +16,13 @@ from megatron_rollout.runtime.fault_injection import InjectedFault, arm_fault
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, read_state
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.events.log import EventLog, read_events
+from trainer_hooks.stop.ending import Ending
 from trainer_hooks.trainer.checkpoint import Checkpoints, RunLost, complete
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import parse_args
+from trainer_hooks.trainer.step.driver import ModelGroup
 
 
 def test_a_snapshot_is_unaffected_by_later_updates(tmp_path: Path) -> None:
@@ -53,11 +57,17 @@ class Group:
         self.log, self.arbiter = log, Arbiter(log)
         self.weight, self.version = torch.zeros(4), 0
         self.alive = True
+        self.role, self.timeouts = "actor", CellTimeouts()
+        self.applied: Any = None
         self.fast = threading.Event()
         self.fast.set()
 
-    def begin_save(self, directory: str) -> Any:
-        snapshot = Snapshot({"weight": self.weight})
+    def on_one(self, call: Any, timeout_s: float) -> Any:
+        return SimpleNamespace(actors=[]), [self.applied]
+
+    def begin_save(self, directory: str, step: Any) -> Any:
+        ModelGroup.begin_save(self, directory, step)  # It checks the snapshot's step.
+        snapshot = Snapshot({"weight": self.weight, "applied": self.applied})
 
         def digests() -> dict[str, str]:
             assert self.fast.wait(30)
@@ -68,10 +78,11 @@ class Group:
     def kill_stuck_cells(self) -> None:
         self.weight = None
 
-    def restart_from(self, directory: str, digests: dict[str, str]) -> None:
+    def restart_from(self, directory: str, digests: dict[str, str]) -> tuple[float, float]:
         if not self.alive:
             raise NoLiveCells("no cell came back")
-        self.weight = read_state(Path(directory) / "rank-0.pt", digests["rank-0.pt"])["weight"]
+        vars(self).update(read_state(Path(directory) / "rank-0.pt", digests["rank-0.pt"]))
+        return 0.0, 0.0
 
 
 class Run:
@@ -96,7 +107,7 @@ class Run:
         self.checkpoints.keep(rollout_id, [Sample(index=rollout_id)])
         self.group.weight += 1
         self.group.version = self.data["next"] = rollout_id + 1
-        self.group.arbiter.committed["actor"] = (rollout_id, 0)
+        self.group.applied = self.group.arbiter.committed["actor"] = (rollout_id, 0)
         self.checkpoints.note_trained(rollout_id)
         self.checkpoints.maybe_save()
 
@@ -174,6 +185,83 @@ def test_a_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
     assert again.checkpoints.resume() == 2 and again.group.weight.tolist() == [2.0] * 4
 
 
+@pytest.mark.parametrize("retain", [1, 2])
+def test_damaged_checkpoints_neither_displace_sound_ones_nor_are_overwritten(tmp_path, retain):
+    run = Run(tmp_path, save_retain=9, num_rollout=4)
+    for rollout_id in range(4):
+        run.rollout(rollout_id)
+    run.log.close()
+    for rollout_id in (1, 2, 3):
+        (tmp_path / f"rollout-{rollout_id:07d}/actor/rank-0.pt").write_text("damaged")
+    again = Run(tmp_path, load=str(tmp_path), save_retain=retain)
+    assert again.checkpoints.resume() == 1
+    again.rollout(1)
+    again.written()
+    assert again.names() == [0, 1][-retain:]
+    assert again.checkpoints.recover(NoLiveCells("all dead")) == 2
+    assert [path.read_text() for path in tmp_path.glob("rollout-*.1/actor/*")] == ["damaged"] * 3
+
+
+def test_a_launch_changes_nothing_in_a_directory_in_which_it_does_not_save(tmp_path):
+    saves = tmp_path / "checkpoints"
+    run = Run(tmp_path, save=str(saves), num_rollout=2)
+    run.rollout(0)
+    run.rollout(1)
+    run.log.close()
+    (saves / "rollout-0000001/actor/rank-0.pt").write_text("damaged")
+    (saves / "rollout-0000002.partial").mkdir()
+    before = set(saves.rglob("*"))
+    assert Run(tmp_path, save=None, save_interval=None, load=str(saves)).checkpoints.resume() == 1
+    assert set(saves.rglob("*")) == before
+
+
+def test_a_restore_that_is_interrupted_between_the_roles_saves_nothing_under_the_new_number(tmp_path):
+    run = Run(tmp_path, save_interval=4)
+    critic = run.checkpoints.groups["critic"] = Group(run.log)
+    for rollout_id in range(7):
+        critic.applied = run.group.arbiter.committed["critic"] = (rollout_id, 0)
+        run.rollout(rollout_id)
+        run.written()
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    critic.restart_from = interrupt
+    with pytest.raises(KeyboardInterrupt):
+        run.checkpoints.recover(NoLiveCells("the actor's cell has died"))
+    ending = run.checkpoints.save_at_exit(Ending("stopped", "Ctrl-C"), str)
+    assert [path.name for path in tmp_path.glob("rollout-*")] == ["rollout-0000003"] and ending.saved is None
+    assert "the actor's cells hold step 0 of rollout 3, and not step 0 of rollout 6" in ending.unsaved
+
+
+def test_a_branch_loads_and_recovers_only_its_own_starting_point(tmp_path):
+    parent = Run(tmp_path / "parent", num_rollout=2)
+    parent.rollout(0)
+    parent.rollout(1)
+    branch = Run(tmp_path / "branch", load=parent.args.save, from_rollout=0)
+    assert branch.checkpoints.resume() == 1 == branch.checkpoints.recover(NoLiveCells("all dead"))
+    assert branch.group.weight.tolist() == [1.0] * 4 and branch.data["next"] == 1 and parent.names() == [0, 1]
+    branch.group.alive = False
+    with pytest.raises(RunLost, match="start again with") as raised:
+        branch.checkpoints.recover(NoLiveCells("all dead"))
+    assert "--load" not in str(raised.value)
+
+
+def test_a_resume_lists_every_option_that_it_changes(tmp_path):
+    run = Run(tmp_path, num_rollout=1)
+    run.rollout(0)
+    run.log.close()
+    changes = dict(rollout_temperature=0.5, rollout_stop=["x"], custom_rm_path="my.reward", num_rollout=2)
+    again = Run(tmp_path, load=str(tmp_path), **changes)
+    again.checkpoints.resume()
+    assert again.checkpoints.changed_options == [
+        "--custom-rm-path None (now my.reward)",
+        "--num-rollout 1 (now 2)",
+        "--rollout-temperature 1.0 (now 0.5)",
+        "--rollout-stop [] (now ['x'])",
+    ]
+
+
 @pytest.mark.parametrize("change", ["goes on", "starts over"])
 def test_a_recovery_returns_only_to_the_checkpoint_that_the_run_was_told_to_load(tmp_path: Path, change: str) -> None:
     first, second = tmp_path / "first", tmp_path / "second"
@@ -184,6 +272,8 @@ def test_a_recovery_returns_only_to_the_checkpoint_that_the_run_was_told_to_load
     parent.written()
     run = Run(second, load=str(first))
     assert run.checkpoints.resume() == 1
+    if change == "starts over":
+        shutil.rmtree(first / "rollout-0000000")
     parent.rollout(1 if change == "goes on" else 0)
     parent.written()
     if change == "goes on":
@@ -242,7 +332,7 @@ def test_a_recovery_that_times_out_saves_the_last_trained_rollout(tmp_path, monk
         run.group.weight += 0.5
         run.group.arbiter.committed["actor"] = (3, 0)
     elif problem:
-        monkeypatch.setattr(run.group, "begin_save", lambda directory: 1 / 0)
+        monkeypatch.setattr(run.group, "begin_save", lambda *_: 1 / 0)
     assert run.checkpoints.recover(RecoveryTimeout("the step keeps failing")) == resumes_at
     assert run.group.weight.tolist() == [resumes_at] * 4 and run.data["next"] == resumes_at
 

@@ -1,5 +1,6 @@
 """A stop or an error saves what the built-in trainer has trained, and leaves the event log whole."""
 
+import io
 import os
 import random
 import re
@@ -14,6 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 import ray
+import torch
 from generation_support import local_ray
 from job_support import _COMMAND, _end
 from test_checkpoint import Run
@@ -28,6 +30,8 @@ from trainer_hooks.stop.cli import main as stop
 from trainer_hooks.stop.ending import CANCELLED, Ending
 from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer import checkpoint, loop
+from trainer_hooks.trainer.checkpoint_files import _mapped_rank
+from trainer_hooks.trainer.report import Report
 
 
 @pytest.fixture
@@ -70,9 +74,9 @@ def test_ctrl_c_waits_for_the_checkpoint_unless_it_is_repeated(tmp_path, monkeyp
             ctrl_c()
             assert go_on.wait(30)
 
-    def begin_save(directory, begin=run.group.begin_save):
+    def begin_save(directory, step, begin=run.group.begin_save):
         reach("copy", directory)
-        digests = begin(directory)
+        digests = begin(directory, step)
         return lambda: reach("write", directory) or digests()
 
     def publish(path, text, write=checkpoint.write_atomically):
@@ -118,7 +122,7 @@ def test_an_error_saves_the_last_trained_rollout_or_says_why_not(tmp_path, monke
     run = Run(tmp_path, **{"save_interval": 20} | options)
 
     def fail():
-        if not fault and not options:  # A resume has skipped this damaged checkpoint.
+        if not fault and not options:  # It lacks its run.json, and so no resume has seen it.
             (tmp_path / "rollout-0000001").mkdir()
         if fault == "step":
             run.group.arbiter.committed["actor"] = (2, 0)
@@ -128,12 +132,25 @@ def test_an_error_saves_the_last_trained_rollout_or_says_why_not(tmp_path, monke
 
     ending = train(run, monkeypatch, print, fail, has_broken_weights=fault == "weights")
     assert ending == Ending("failed", "KeyError: 'label'", None if reason else 1, reason)
-    assert [path.name for path in tmp_path.glob("rollout-*[0-9]")] == ["rollout-0000001"] * (not reason)
-    assert len(checkpoint.complete(tmp_path)) == (not reason)
+    assert [path.name for path in checkpoint.complete(tmp_path)] == ["rollout-0000001"] * (not reason)
 
 
-def no_cell(_):
+def no_cell(*_):
     raise NoLiveCells("none is left")
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit])
+def test_a_closed_pipe_does_not_prevent_the_save(tmp_path, monkeypatch, error):
+    class ClosedPipe(io.StringIO):
+        def write(self, _):
+            raise BrokenPipeError
+
+    def end():
+        raise error
+
+    monkeypatch.setattr(sys, "stderr", ClosedPipe())
+    ending = train(run := Run(tmp_path, save_interval=20), monkeypatch, Report(tmp_path, 9).note, end)
+    assert ending.saved == 1 and run.names() == [1]
 
 
 def test_a_failed_copy_raises_in_the_training_loop(tmp_path):
@@ -175,7 +192,7 @@ def ray_address(ctrl_c, monkeypatch):
     with fork_servers({sys.executable: _MODULES}, {}) as servers:
         for name, value in servers.variables.items():
             monkeypatch.setenv(name, value)
-        with local_ray(2):
+        with local_ray(4):
             yield ray.get_runtime_context().gcs_address
 
 
@@ -238,5 +255,100 @@ def test_stop_saves_the_last_trained_rollout_and_only_ends_one_launch(tmp_path, 
     assert end.fields == {"outcome": "stopped", "cause": "megatron-rollout stop", "saved": trained}, said
     resumed = subprocess.run([*command, str(trained + 3), "--lr", "0.5"], capture_output=True, text=True, timeout=240)
     assert resumed.returncode == 0 and f"resumed after {trained + 1} rollouts" in resumed.stderr, resumed.stderr
-    assert re.search(rf"changes --lr \S+ \(now 0.5\), --num-rollout 1000 \(now {trained + 3}\)", resumed.stderr)
+    assert re.search(rf"changes --num-rollout 1000 \(now {trained + 3}\), --lr \S+ \(now 0.5\)\n", resumed.stderr)
     assert audit([str(tmp_path)]) == 0
+
+
+@pytest.fixture
+def start(ray_address):
+    """Return a function that starts a tiny job in a directory, with its output in a pipe."""
+    jobs = []
+
+    def start(output, options):
+        command = [*_COMMAND, *f"--output-dir {output} --ray-address {ray_address} {_TINY} {options}".split()]
+        pipe = dict(stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        jobs.append(subprocess.Popen(command, start_new_session=True, **pipe))
+        return jobs[-1]
+
+    yield start
+    for job in jobs:
+        _end(job)
+        job.stdout.close()
+
+
+def logged(output, kind):
+    path = output / "events.jsonl"
+    return [event for event in (log.read_events(path) if path.exists() else ()) if event.kind == kind]
+
+
+def until(job, condition):
+    assert wait_until(lambda: job.poll() is not None or condition(), 240, 0.05)
+    assert job.poll() is None, job.stdout.read()
+
+
+def finish(job, status=0):
+    said = job.communicate(timeout=240)[0]
+    assert job.returncode == status, said
+    return said
+
+
+@pytest.mark.e2e
+def test_ctrl_c_that_also_ends_tee_saves(tmp_path, start):
+    job = start(tmp_path, "--save-interval 1000 --num-rollout 1000")
+    until(job, lambda: len(logged(tmp_path, "accepted")) > 1)
+    job.stdout.close()
+    job.send_signal(signal.SIGINT)
+    assert job.wait(120) == 130
+    trained = logged(tmp_path, "committed")[-1]["rollout_id"]
+    assert logged(tmp_path, "launch_ended")[0].fields == {"outcome": "stopped", "cause": "Ctrl-C", "saved": trained}
+    assert checkpoint.complete(tmp_path / "checkpoints") == [tmp_path / f"checkpoints/rollout-{trained:07d}"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_sigterm_while_the_critic_is_restored_reports_the_loss(tmp_path, start):
+    options = "--advantage-estimator ppo --use-fault-tolerance --save-interval 4 --num-rollout 9"
+    job = start(tmp_path, f"{options} --enable-fault-injection --inject-fault convert:SIGKILL:trainer:0@7")
+    until(job, lambda: logged(tmp_path, "checkpoint"))
+    (file,) = tmp_path.glob("checkpoints/rollout-0000003/critic/*")
+    kept = file.rename(tmp_path / "kept")
+    os.mkfifo(file)  # This stands for the time that a large checkpoint takes to read.
+    with file.open("wb") as pipe:
+        kept.replace(file)
+        job.send_signal(signal.SIGTERM)
+        time.sleep(1)
+        pipe.write(file.read_bytes())
+    # The roles are restored in the order in which they have started.
+    assert re.search(
+        r"is lost, because .* cells hold step 3 of rollout 3, and not step 3 of rollout 6", finish(job, 130)
+    )
+    assert checkpoint.complete(tmp_path / "checkpoints") == [file.parents[1]]
+    assert "resumed after 4 rollouts" in finish(start(tmp_path, options))
+    assert audit([str(tmp_path)]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_branch_repeats_its_parent_to_the_bit_and_leaves_it_as_it_is(tmp_path, start):
+    options = "--advantage-estimator ppo --deterministic --save-interval 2 --num-rollout 4 --weight-decay 0.1"
+    options += " --lr 0.001 --lr-warmup-iters 0 --num-steps-per-rollout 2"
+    parent, branch = tmp_path / "parent", tmp_path / "branch"
+    finish(start(parent, options))
+    before = {path: path.read_bytes() for path in parent.rglob("*") if path.is_file()}
+    assert f"--from {parent}:1 --output-dir {parent}-branch-1" in finish(
+        start(parent, f"{options} --from {parent}:1"), 2
+    )
+    shorter = f"{options} --from {parent}:1 --num-steps-per-rollout 1"
+    assert "pass --lr-decay-iters 6" in finish(start(branch, shorter), 2)
+    said = finish(start(branch, f"{options} --from {parent}:1"))
+    assert "the actor's next learning rate is 0.0005\n" in said and "changes" not in said
+    for role in ("actor", "critic"):
+        old, expected, got = (
+            _mapped_rank(run / f"checkpoints/rollout-000000{rollout}/{role}/rank-00000.pt")["model"]
+            for run, rollout in ((parent, 1), (parent, 3), (branch, 3))
+        )
+        torch.testing.assert_close(got, expected, atol=0, rtol=0)
+        assert not all(torch.equal(old[name], got[name]) for name in got)
+    said = finish(start(branch, f"{options} --from {parent}:1 --load {branch}/checkpoints --num-rollout 5"))
+    assert "changes --num-rollout 4 (now 5)\n" in said and "next learning rate is 0.0002, and was 0\n" in said
+    assert audit([str(branch)]) == 0 and all(path.read_bytes() == data for path, data in before.items())

@@ -194,9 +194,11 @@ def test_other_files_are_refused_with_the_cause(tmp_path, name):
         load(saved(tmp_path, name, data))
 
 
-def test_two_further_columns_of_one_name_get_a_warning(tmp_path, caplog):
-    assert load(saved(tmp_path, "twice.csv", "prompt,answer,x,x\na,1,2,3\n")) == [("a", "1", {"x": "3"})]
-    assert "two columns called 'x'" in caplog.messages[0]
+def test_two_further_columns_of_one_name_are_refused_if_they_are_read(tmp_path):
+    path = saved(tmp_path, "twice.csv", "prompt,answer,x,x\na,1,2,3\n")
+    with pytest.raises(ValueError, match="line 1: two columns are called 'x'; rename one"):
+        load(path)
+    assert len(PromptData(path, input_key="prompt", label_key="answer", metadata_columns=()).prompts) == 1
 
 
 def test_further_columns_can_be_chosen_and_do_not_affect_a_resume(tmp_path):

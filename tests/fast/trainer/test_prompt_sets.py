@@ -70,6 +70,20 @@ def start(inputs, tmp_path, monkeypatch, capsys, caplog):
             "a/train.jsonl --eval-prompt-data b/test --warmup-data a --warmup-steps 1",
             "5 of 5 held-out prompts are also in --warmup-data",
         ),
+    ],
+)
+def test_held_out_prompts_among_the_trained_ones_are_refused_unless_the_run_is_under_way(
+    start, monkeypatch, data, part
+):
+    status, lines, warnings = start(data)
+    assert status == 2 and part in lines[-1] and not warnings, lines
+    monkeypatch.setattr("trainer_hooks.trainer.setup.goes_on", lambda args: True)
+    test_one_warning(start, data, part)
+
+
+@pytest.mark.parametrize(
+    ("data", "part"),
+    [
         ("e", "20 of 40 prompts repeat an earlier one, such as '0+1=' in e/train.json and again in e/train.jsonl."),
         ("listed.jsonl", "Give --label-key one of label.0.text."),
     ],

@@ -10,7 +10,7 @@ import pytest
 
 from megatron_rollout.runtime.directories import set_aside
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.trainer.checkpoint_files import STATE, check_checkpoints, goes_on, shards
+from trainer_hooks.trainer.checkpoint_files import STATE, check_load, goes_on, shards
 from trainer_hooks.trainer.report import Report
 
 
@@ -46,7 +46,7 @@ def test_an_earlier_run_is_kept(tmp_path: Path) -> None:
 
 def options(output: Path, **values: object) -> Namespace:
     layout = dict.fromkeys(("tensor_model_parallel_size", "pipeline_model_parallel_size", "context_parallel_size"), 1)
-    plain = {"output_dir": str(output), "load": None, "trainer_cell_size": 1}
+    plain = {"output_dir": str(output), "load": None, "from_rollout": None, "trainer_cell_size": 1}
     return Namespace(**layout | plain | values)
 
 
@@ -76,4 +76,4 @@ def test_a_checkpoint_of_another_layout_is_rejected(tmp_path: Path) -> None:
     args = options(tmp_path, load=str(tmp_path), tensor_model_parallel_size=2, trainer_cell_size=2)
     checkpoint(tmp_path, 1, state(shards=shards(options(tmp_path))))
     with pytest.raises(ValueError, match="saved by cells of TP 1, PP 1 and 1 ranks, but this run has TP 2, PP 1 and 2"):
-        check_checkpoints(args, None)  # type: ignore[arg-type]
+        check_load(args, None)  # type: ignore[arg-type]

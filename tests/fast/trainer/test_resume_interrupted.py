@@ -49,13 +49,10 @@ def test_only_an_unfinished_run_in_a_named_directory_resumes(output):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("saves", [False, True])
-def test_commands_that_started_over_in_earlier_releases_still_do(output, saves, caplog):
-    if saves:
-        (output / "checkpoints/rollout-0000001/run.json").unlink()
-    assert start(SAVING if saves else "--output-dir runs/default").args.load is None
-    assert (output / "events.jsonl.1").exists()
-    assert ("up to rollout 2 cannot be resumed" in caplog.text) == saves
+def test_a_run_without_a_checkpoint_starts_over_with_a_warning(output, caplog):
+    (output / "checkpoints/rollout-0000001/run.json").unlink()
+    assert start(SAVING).args.load is None
+    assert (output / "events.jsonl.1").exists() and "up to rollout 2 cannot be resumed" in caplog.text
 
 
 def export(directory, run=None):
@@ -71,16 +68,32 @@ def export(directory, run=None):
 def test_only_the_run_that_has_written_an_export_replaces_it(output, tmp_path):
     for name in ("first", "second", None):
         export(tmp_path / f"of-{name}", name)
-    for own in ("of-first", "of-None"):
-        assert start(f"{SAVING} --save-hf {own}").args.load
-        with pytest.raises(ValueError, match=f"--save-hf: .*/{own} holds the export of another run; choose a new"):
-            start(f"--output-dir other --save-hf {own}")
-    with pytest.raises(ValueError, match="of-second holds the export of another run"):
-        start(f"{SAVING} --save-hf of-second")
-    in_place = f"--output-dir other --load {output}/checkpoints --save {output}/checkpoints --save-hf of-first"
-    assert start(in_place).args.load
-    note_owner("of-first", "other")  # That launch ends before its first checkpoint.
-    assert start(in_place).args.load
+    assert start(f"{SAVING} --save-hf of-first").args.load
+    with pytest.raises(ValueError, match="of-None holds an export that does not name its run; choose a new"):
+        start(f"{SAVING} --save-hf of-None")
+    in_place = f"--output-dir other --load {output}/checkpoints --save {output}/checkpoints"
+    for options in (
+        f"{SAVING} --save-hf of-second",
+        "--output-dir other --save-hf of-first",
+        f"{in_place} --save-hf of-first",
+    ):
+        with pytest.raises(ValueError, match="--save-hf: .* holds the export of another run; choose a new"):
+            start(options)
+    with EventLog(output / "events.jsonl") as log:
+        log.append("run_finished", rollouts=3)
+    again = f"{SAVING} --load {output}/checkpoints --save-hf of-first --num-rollout"
+    for rollouts in (0, 3):
+        with pytest.raises(ValueError, match="holds this run's export after 3 rollouts"):
+            start(f"{again} {rollouts}")
+    assert start(f"{again} 4").args.load
+
+
+@pytest.mark.e2e
+def test_a_branch_that_would_train_nothing_is_refused(output):
+    with pytest.raises(ValueError, match="--from: .* has trained 2 rollouts, so --num-rollout 2 leaves none"):
+        start(f"--output-dir branch --from {output} --num-rollout 2")
+    assert not (output.parents[1] / "branch").exists()
+    assert start(f"--output-dir branch --from {output} --num-rollout 0 --save-hf exported").args.from_rollout == 1
 
 
 @pytest.mark.e2e

@@ -14,7 +14,7 @@ import numpy as np
 from megatron_rollout.runtime.ray_utils import get, start_actors
 from megatron_rollout.sharding.split import BATCH_WIDE, split_train_data_by_dp
 from megatron_rollout.types import RolloutSpec
-from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.quorum import NoLiveCells, Position, Step
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.fleet import Cell, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
@@ -105,6 +105,10 @@ def metrics_of_trained(data: Mapping[str, Any], metrics: Mapping[str, float]) ->
     weights = [float(np.sum(row)) for row in data["weights"]]
     trained = sum(weight for weight, is_skipped in zip(weights, data[SKIPPED], strict=True) if not is_skipped)
     return means_of_trained(metrics, trained and trained / sum(weights))
+
+
+def _named(step: Position | None) -> str:
+    return "the initial weights" if step is None else f"step {step[1]} of rollout {step[0]}"
 
 
 class ModelGroup(TrainGroup):
@@ -204,13 +208,18 @@ class ModelGroup(TrainGroup):
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
 
-    def begin_save(self, directory: str) -> Callable[[], dict[str, str]]:
+    def begin_save(self, directory: str, step: Position | None) -> Callable[[], dict[str, str]]:
         """Snapshot one live cell, and write one file per rank to `directory` in the background.
 
         Returns:
             A function that waits for the files and returns their digests, or raises the error of a failed write.
+
+        Raises:
+            RuntimeError: The snapshot's last step is not `step`, as after a restore that was interrupted.
         """
-        cell, _ = self.on_one(lambda a: a.take_snapshot.remote(), self.timeouts.checkpoint_s)
+        cell, held = self.on_one(lambda a: a.take_snapshot.remote(), self.timeouts.checkpoint_s)
+        if others := [last for last in held if last != step]:
+            raise RuntimeError(f"the {self.role}'s cells hold {_named(others[0])}, and not {_named(step)}")
         written = [a.write_snapshot.remote(directory) for a in cell.actors]
 
         def digests() -> dict[str, str]:
@@ -220,14 +229,16 @@ class ModelGroup(TrainGroup):
 
         return digests
 
-    def restart_from(self, directory: str, digests: Mapping[str, str]) -> None:
+    def restart_from(self, directory: str, digests: Mapping[str, str]) -> tuple[float, float]:
         """Roll all cells back to a checkpoint from `begin_save`. If no cell is alive, wait for replacements.
+
+        Return the next step's learning rate as it was saved and as it is now.
 
         Raises:
             NoLiveCells: No cell came back.
             CheckpointDamaged: The files do not match `digests`. The caller can try an older checkpoint.
         """
-        self.on_all(lambda a: a.read_checkpoint.remote(directory, digests), self.timeouts.checkpoint_s)
+        loaded = self.on_all(lambda a: a.read_checkpoint.remote(directory, digests), self.timeouts.checkpoint_s)
         while not self.live:
             with self.changed:
                 while self.coming():
@@ -241,3 +252,5 @@ class ModelGroup(TrainGroup):
             for cell in empty:
                 if cell.index in loaded:
                     self.holds_state(cell)
+        saved, now = next(iter(loaded.values()))[0]
+        return saved, now

@@ -235,14 +235,18 @@ class TrainerRank:
             "rng_tracker": random_states(),
         }
 
-    def load_state(self, state: Mapping[str, Any], *, keep_schedule: bool = True) -> None:
-        """Restore `state`. Without `keep_schedule`, this run's optimizer options apply from the saved step on."""
+    def load_state(self, state: Mapping[str, Any], *, keep_schedule: bool = True) -> float:
+        """Restore `state`, and return the learning rate that its next step would have had.
+
+        Without `keep_schedule`, this run's optimizer options apply from the saved step on.
+        """
         self.model.load_state_dict(state["model"], strict=False)
         if self.reference is not None and state["reference"]:
             self.reference.load_state_dict(state["reference"], strict=False)
         saved, configured = state["scheduler"], self.spec.optimizer
         self._set_groups(max_lr=saved["max_lr"], min_lr=saved["min_lr"])  # megatron-core matches groups by these.
         load_optimizer_state(self.optimizer, state["optimizer"])
+        saved_rate = self.learning_rate
         if not keep_schedule:
             self._set_groups(max_lr=configured.lr, min_lr=min(configured.min_lr, configured.lr))
             self._set_groups(betas=(configured.adam_beta1, configured.adam_beta2), eps=configured.adam_eps)
@@ -251,6 +255,7 @@ class TrainerRank:
         self.scheduler.load_state_dict(state["scheduler"])
         torch.set_rng_state(state["rng"])
         load_random_states(state["rng_tracker"])
+        return saved_rate
 
     def _set_groups(self, **settings: object) -> None:
         for group in self.optimizer.param_groups:

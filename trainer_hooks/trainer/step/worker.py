@@ -25,7 +25,7 @@ from megatron_rollout.runtime.fault_injection import fault_point
 from megatron_rollout.runtime.tracing import span
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.memory import RankMemory, measure_rank
-from trainer_hooks.cells.quorum import Step
+from trainer_hooks.cells.quorum import Position, Step
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, read_state
@@ -264,9 +264,10 @@ class TrainerWorker(CellRank, RolloutWorker):
         self.trainer.save_hf(directory)
 
     @at_work("checkpoint")
-    def take_snapshot(self) -> None:
-        """Copy this rank's state to CPU memory, for `write_snapshot`."""
+    def take_snapshot(self) -> Position | None:
+        """Copy this rank's state to CPU memory, for `write_snapshot`, and return the last step that it holds."""
         self._snapshot = Snapshot((self.applied, self.trainer.state()))
+        return self.applied
 
     def write_snapshot(self, directory: str) -> tuple[str, str]:
         """Write the snapshot to `directory` while training continues, and return its file name and digest."""
@@ -276,14 +277,17 @@ class TrainerWorker(CellRank, RolloutWorker):
         return self._state_file, snapshot.write(Path(directory) / self._state_file)
 
     @at_work("checkpoint")
-    def read_checkpoint(self, directory: str, digests: Mapping[str, str]) -> None:
-        """Load this rank's file, or raise CheckpointDamaged if it does not match its entry in `digests`."""
+    def read_checkpoint(self, directory: str, digests: Mapping[str, str]) -> tuple[float, float]:
+        """Load this rank's file, and return the next step's learning rate as it was saved and as it is now.
+
+        Raises CheckpointDamaged if the file does not match its entry in `digests`.
+        """
         if self._state_file not in digests:
             raise CheckpointDamaged(
                 f"the checkpoint {directory} lacks {self._state_file}; it has {', '.join(sorted(digests))}"
             )
         self.applied, state = read_state(Path(directory) / self._state_file, digests[self._state_file])
-        self.trainer.load_state(state, keep_schedule=False)  # A resumed run may change its learning rate.
+        return self.trainer.load_state(state, keep_schedule=False), self.trainer.learning_rate
 
     @property
     def _state_file(self) -> str:
