@@ -29,8 +29,9 @@ from ray import cloudpickle
 
 from megatron_rollout.runtime.ray_utils import forbid_automatic_start
 from tests.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.frameworks.adapter import installed_adapter
 
-CELLS_MODULE = f"trainer_hooks.frameworks.{FRAMEWORK}.cells"
+CELLS_MODULE = type(installed_adapter(FRAMEWORK)).__module__.removesuffix("adapter") + "cells"
 # The fork server imports the framework's modules once for all actors.
 _PRELOAD = [
     "tests.chaos.testbed.no_gpu",
