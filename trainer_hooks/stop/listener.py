@@ -31,6 +31,7 @@ class StopListener:
 
     Attributes:
         cause: What has first asked this process to stop, or "".
+        has_failed: Whether `cause` describes a failure that a watchdog has found, and not a user's request.
     """
 
     def __init__(self) -> None:
@@ -38,6 +39,7 @@ class StopListener:
 
     def _reset(self) -> None:
         self.cause = ""
+        self.has_failed = False
         self._ctrl_c_count = 0
         self._signaled_at: dict[int, float] = {}
         self._deferred_for: set[str] = set()
@@ -74,6 +76,10 @@ class StopListener:
             thread.join(_REPEAT_S)
             with contextlib.suppress(OSError):
                 (folder / ACCEPTED).unlink()
+
+    def fail(self, cause: str) -> None:
+        """From any thread, end the launch as a stop does, but as a failure. This needs `accepting_requests`."""
+        self.has_failed, self.cause = True, cause
 
     def defer(self, work: str) -> None:
         """Let a stop wait until `allow` is called for the same `work`, which is a noun for the user."""

@@ -1,6 +1,7 @@
 """When the live cells save before a launch ends, and when they must not."""
 
 import threading
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -13,9 +14,11 @@ from trainer_hooks.cells.supervision.diagnosis import Cause, Diagnosis
 from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
 from trainer_hooks.frameworks.driver import live_groups
 from trainer_hooks.frameworks.rank.state import StatefulRank
-from trainer_hooks.frameworks.restart import last_save
+from trainer_hooks.frameworks.restart import exit_path, last_save
 from trainer_hooks.frameworks.server_losses import NoLiveEngines, WeightsNotFinite
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.stop.ending import Ending
+from trainer_hooks.stop.listener import listener
 
 MANAGER_DIED = ray.exceptions.ActorDiedError()
 NAN = WeightsNotFinite(BrokenWeights(shared=True).note_exit(0, 5, [0]))
@@ -191,3 +194,17 @@ def test_a_rank_checks_the_policy_and_not_the_reference(value):
     rank._switch_model = lambda tag: model.bias.fill_(value)
     rank._use_policy = lambda: StatefulRank._use_policy(rank)
     assert StatefulRank.has_finite_weights(rank) == (value == 1.0)
+
+
+def test_a_watchdog_interrupts_the_script_and_the_launch_saves_and_fails(tmp_path, monkeypatch):
+    endings = []
+    monkeypatch.setattr("trainer_hooks.stop.listener._REPEAT_S", 0.0)
+    monkeypatch.setattr(exit_path, "save_live_state", lambda error: last_save.LastSave(saved=4))
+    monkeypatch.setattr(exit_path, "_log", lambda args, ending: endings.append(ending))
+    with listener.handling_signals(), listener.accepting_requests(tmp_path), pytest.raises(SystemExit) as raised:
+        try:
+            listener.fail("the reward hangs")
+            time.sleep(60)
+        except KeyboardInterrupt as error:
+            exit_path.end_launch(None, error, is_command=True)
+    assert raised.value.code == 1 and endings == [Ending("failed", "the reward hangs", saved=4)]

@@ -1,6 +1,7 @@
 """The supervisor's thread in a rollout manager, with simulated servers that answer at once. The test is the driver."""
 
 import asyncio
+import math
 import threading
 import time
 from argparse import Namespace
@@ -13,12 +14,15 @@ import pytest
 from dist_utils import wait_for
 from simulated_servers import ServerWorld
 
+from trainer_hooks.frameworks.driver import manager_watch
 from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.restart.losses import fatal_loss
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers import manager as manager_module
 from trainer_hooks.frameworks.servers import service
 from trainer_hooks.frameworks.servers.control import LogEntry, ServerReport
+from trainer_hooks.stop.listener import listener
 
 
 class InstantWorld(ServerWorld):
@@ -232,6 +236,46 @@ def test_a_death_is_in_the_event_log_while_the_replacement_still_starts(start, m
     finally:
         pool.finish()
     assert kinds == ["cell_dead"]
+
+
+def test_a_stop_frees_the_trainers_from_an_emergency_update_that_waits_for_a_server(monkeypatch):
+    has_started = threading.Event()
+
+    def wait_for_a_server(*_):
+        monkeypatch.setattr(listener, "cause", "SIGTERM")
+        has_started.wait(60)
+
+    pool = ServerPool(Namespace(colocate=True, on_cell_failure="wait"), None, None, None)
+    pool.control = mock.Mock(prepare_update=wait_for_a_server, report=lambda _: ServerReport())
+    cells = SimpleNamespace(
+        _pool=pool, _has_trained=False, next_rollout=1, run=SimpleNamespace(trainers=threading.RLock())
+    )
+    cells._update = SimpleNamespace(send=lambda rollout, same_weights: pool.repair(rollout))
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(UpdatingCells._rescue, cells).result(30)
+    has_started.set()
+    pool.control.end_rescue.assert_called_once_with("the run is being stopped")
+
+
+@pytest.mark.parametrize(
+    ("earlier_s", "evaluation", "given_s", "limit_h"),
+    [([], False, None, 6), ([0, 0], False, None, 6), ([5, 9, 60], False, None, 1), ([3600, 1, 2, 3], False, None, 3),
+     ([5, 9, 60], True, None, 6), ([5, 9, 60], False, 36000, 10)],
+)  # fmt: skip
+def test_the_time_that_a_generation_gets(monkeypatch, earlier_s, evaluation, given_s, limit_h):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("trainer_hooks.cells.supervision.limits.time", clock)
+    watch = manager_watch.GenerationWatch(Namespace(rollout_manager_timeout=given_s), poll_s=math.inf)
+    for rollout, seconds in enumerate(earlier_s):
+        for kind in ("generation_began", "generation_ended"):
+            watch.see(kind, dict(rollout_id=rollout, evaluation=False, seconds=seconds))
+    clock.now += 10**6
+    assert not watch.overdue(), "nothing is being generated"
+    watch.see("generation_began", dict(rollout_id=7, evaluation=evaluation))
+    clock.now += limit_h * 3600 - 1
+    assert not watch.overdue()
+    clock.now += 2
+    assert f"rollout 7 has not ended in {limit_h}.0 h" in watch.overdue()
 
 
 def test_two_threads_of_the_driver_lose_no_entry_of_the_log():

@@ -209,6 +209,15 @@ class Fleet:
             else:
                 self.gone(index)
 
+    def suspend_replacements(self) -> None:
+        """Suspend the cells that are being replaced, and wait briefly for the starts that notice this to end."""
+        with self.changed:
+            for cell in (coming := self.coming()):
+                self.suspend(cell.index)
+        for cell in coming:
+            if cell.starter is not None:
+                cell.starter.join(self.timeouts.kill_s)
+
     def resume(self, index: int) -> None:
         """Restart a suspended or given-up cell with a fresh restart budget, and lift the exclusion of its GPUs.
 

@@ -194,6 +194,8 @@ class FrameworkCells:
         def check() -> None:
             if self._ending:
                 raise RuntimeError("the run is ending")
+            if (group := self.run.groups.get(self.role)) and group.cells[index].state is State.SUSPENDED:
+                raise RuntimeError("it was suspended")
             ranks.identify()
             if self._lost_place(index):
                 raise RuntimeError("its node was lost")
@@ -305,11 +307,16 @@ class FrameworkCells:
         return batch
 
     def _give_gpus_back(self) -> None:
-        """Wait for replacement cells to finish starting, before colocated servers or the other role take the GPU memory."""
+        """Wait for replacement cells to finish starting, before colocated servers or the other role take the GPU memory.
+
+        A stop ends the replacements instead.
+        """
         args = self.args
         shared = view(args).colocate or (view(args).use_critic and view(args).offload_train)
         while shared and self.run.may_start[self.role].is_set():
             self.cells.gather(wait=True, soon=True)
+            if listener.cause:
+                self.cells.suspend_replacements()
             with self.cells.changed:
                 if not self.cells.coming(soon=True):
                     self.run.may_start[self.role].clear()

@@ -1,4 +1,4 @@
-"""Kill a rollout manager that has stopped answering, so that the launcher restarts the run."""
+"""Restart a run whose rollout manager has stopped answering, and end one whose generation never returns."""
 
 from __future__ import annotations
 
@@ -6,19 +6,21 @@ import contextlib
 import logging
 import threading
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import ray
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import require
 from trainer_hooks.cells.supervision.health import Identity
-from trainer_hooks.cells.supervision.limits import Stopwatch
+from trainer_hooks.cells.supervision.limits import SLOWEST, Stopwatch
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
 
@@ -26,6 +28,51 @@ logger = logging.getLogger(__name__)
 _POLLS = 100
 _WARNS_AFTER = 0.2
 _KILL_S = 30.0
+#: The least time that a generation gets, before and after `_MEASURED` of its kind have ended. The first ones of a launch
+#: may be short only because they have found their samples stored.
+_UNMEASURED_S, _GENERATION_S = 6 * 3600.0, 3600.0
+_MEASURED = 3
+
+
+class GenerationWatch:
+    """Notices a rollout or an evaluation that never ends although the manager answers, as when a reward waits forever.
+
+    Args:
+        poll_s: The seconds between two calls of `overdue`.
+    """
+
+    def __init__(self, args: Namespace, poll_s: float) -> None:
+        self._args = args
+        self._silent = Stopwatch(poll_s)
+        #: The generations that are under way, as (rollout, whether it is an evaluation), and the durations by that kind.
+        self._open: frozenset[tuple[int, bool]] = frozenset()
+        self._seconds: dict[bool, list[float]] = {False: [], True: []}
+
+    def see(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Account for an event of the rollout manager. Each one restarts the clock, as a server's death delays requests."""
+        self._silent.restart()
+        if kind == "generation_began":
+            self._open |= {(fields["rollout_id"], fields["evaluation"])}
+        elif kind == "generation_ended" and self._open:
+            self._open -= {(fields["rollout_id"], fields["evaluation"])}
+            seconds = self._seconds[fields["evaluation"]]
+            seconds[:] = sorted([*seconds, fields["seconds"]])[-_MEASURED:]
+
+    def overdue(self) -> str:
+        """Return why the run should end, or ""."""
+        silent_s, generations = self._silent.read(), self._open
+        if not generations or silent_s <= max(self._limit_s(is_evaluation) for _, is_evaluation in generations):
+            return ""
+        rollout, is_evaluation = min(generations)
+        return (
+            f"the {'evaluation after' if is_evaluation else 'generation of'} rollout {rollout} has not ended in "
+            f"{silent_s / 3600:.1f} h; look for a reward or a tool that never returns, or raise --rollout-manager-timeout"
+        )
+
+    def _limit_s(self, is_evaluation: bool) -> float:
+        seconds = self._seconds[is_evaluation]
+        least_s = _GENERATION_S if len(seconds) == _MEASURED else _UNMEASURED_S
+        return max(least_s, SLOWEST * max(seconds, default=0.0), view(self._args).rollout_manager_timeout or 0.0)
 
 
 class ManagerWatch:
@@ -69,6 +116,12 @@ class ManagerWatch:
                     "The rollout manager has not answered for %.0f s. It will be killed after %.0f s "
                     "(--rollout-manager-timeout). Its stacks:\n%s", silent.read(), self._limit_s, self._stacks(),
                 )  # fmt: skip
+
+    def end_run(self, cause: str) -> None:
+        """Let the run save and fail, unless it is ending already. A restart would probably hang in the same place."""
+        if not listener.cause:
+            listener.fail(cause)
+            logger.warning("The run ends, because %s. The rollout manager's stacks:\n%s", cause, self._stacks())
 
     def _stacks(self) -> str:
         identity, node = _process_of(self._manager)

@@ -14,7 +14,7 @@ from typing import Any
 import ray
 from ray.actor import ActorHandle
 
-from megatron_rollout.runtime.threads import wait_until
+from megatron_rollout.runtime.threads import Background, wait_until
 from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import first_line
@@ -22,13 +22,14 @@ from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
+from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch, ManagerWatch
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
 from trainer_hooks.frameworks.servers.states import EXIT_S, START_FAILED
 from trainer_hooks.frameworks.timeouts import command_limit
+from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
 
@@ -85,6 +86,7 @@ class ServerPool:
         self._closed = threading.Event()
         self._limits: dict[str, AdaptiveTimeout] = defaultdict(lambda: command_limit(args))
         self.manager_watch = ManagerWatch(args, manager, log)
+        self._generations = GenerationWatch(args, _POLL_S)
         self.threads = RayThreads()
 
     @functools.cached_property
@@ -131,6 +133,9 @@ class ServerPool:
                     self._follow_hardware(force=False)
                     if is_trainer_lost() and all(server.handle is None for server in self.engines()):
                         self.control.end_rescue("all rollout servers and all trainer cells have died")
+                # The supervisor limits how long a generation waits for a server.
+                if (cause := self._generations.overdue()) and any(server.handle for server in self.engines()):
+                    self.manager_watch.end_run(cause)
             except NoLiveEngines:
                 continue  # The manager has died, which the training script notices at its next call.
             except Exception:
@@ -160,6 +165,7 @@ class ServerPool:
                 if kind != START_FAILED:
                     self._log.append(kind, **fields)
                 self._received += 1
+                self._generations.see(kind, fields)
                 if kind == "cell_dead":
                     self._deaths += 1
                 elif kind == "cell_given_up":
@@ -251,12 +257,20 @@ class ServerPool:
         """Prepare the servers for a weight update: remove dead ones and add ready replacements.
 
         See `ServerControl.prepare_update`. `--on-cell-failure wait` implies `wait_for_all`.
+
+        Raises:
+            KeyboardInterrupt: A stop has ended the wait for a replacement, also in another thread than the main one.
         """
         wait_for_all = wait_for_all or self._args.on_cell_failure == "wait"
         self._follow_hardware(force=True)
         self.log_events()
+        ended = threading.Event()
+        prepared = Background(ended.set)(lambda: self.control.prepare_update(rollout_id, paused, wait_for_all))
         try:
-            self.control.prepare_update(rollout_id, paused, wait_for_all)
+            while not ended.wait(_POLL_S):
+                if listener.cause:  # No tensor is under way, so the cells can save at once.
+                    raise KeyboardInterrupt
+            prepared.result()
         finally:
             self.log_events()
         self._deaths_before_try = self._deaths

@@ -63,6 +63,8 @@ class UpdatingCells(FrameworkCells):
             try:
                 self._update.send(self.next_rollout, same_weights=not self._has_trained)
                 self._has_trained = False
+            except KeyboardInterrupt:  # The main thread waits for the trainers, in order to save.
+                failure = "the run is being stopped"
             except Exception as error:
                 logger.exception("The trainers could not send their weights")
                 failure = f"all rollout servers have died, and new ones got no weights ({first_line(error)})"

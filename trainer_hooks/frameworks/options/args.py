@@ -99,7 +99,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     hung = "Seconds without progress after which a working cell or a server's command counts as hung"
     add("--cell-progress-timeout", positive, f"{hung} (default: follows what the run has measured, up to 1200)")
     mute = "Seconds for which the rollout manager may not answer before it is killed"
-    add("--rollout-manager-timeout", positive, f"{mute} (default: 1500)")
+    add("--rollout-manager-timeout", positive, f"{mute} (default: 1500). A generation gets at least as long")
     # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
     sglang_flags = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
     parser.set_defaults(**{SETTINGS: {"given_sglang_options": tuple(dict.fromkeys(sglang_flags))}})

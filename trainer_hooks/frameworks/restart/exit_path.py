@@ -71,10 +71,10 @@ def end_launch(args: Namespace, error: BaseException | None, *, is_command: bool
     if cause := listener.cause_of(error):
         if isinstance(error, Exception):
             save_traceback(error, args.output_dir)
-        _log(args, ending := Ending("stopped", cause, saved, unsaved))
+        _log(args, ending := Ending("failed" if listener.has_failed else "stopped", cause, saved, unsaved))
         print(ending.describe(), file=sys.stderr)
         if is_command:
-            raise SystemExit(STOPPED)
+            raise SystemExit(1 if listener.has_failed else STOPPED)
         return
     ending = Ending("failed", fatal_loss(failure) or first_line(error), saved, unsaved)
     if outcome := ending.describe_save():

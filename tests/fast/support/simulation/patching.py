@@ -134,6 +134,7 @@ def simulated(verbose=False):
         replace(cross_world, _give_lowest_priority=lambda thread_id: None)
         replace(engine_guard, _POLL_S=2.0, abort_group=lambda group: None)
         replace(pool, _POLL_S=5.0)
+        replace(pool.ManagerWatch, end_run=lambda _, cause: world.violate_if(True, cause))  # Every reward returns here.
         replace(supervisor, _COPY_S=100.0)
         replace(launcher.start_clock, _POLL_S=10.0, _stacks=lambda: "")
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):
