@@ -11,6 +11,7 @@ import traceback
 from types import SimpleNamespace
 from unittest import mock
 
+import fake_framework
 import ray
 
 from megatron_rollout.distributed import cross_world
@@ -24,6 +25,7 @@ from trainer_hooks.cells.supervision import exits, health, remote_exits, save_wa
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.events import log
 from trainer_hooks.frameworks import actor_start
+from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.driver import cell_group, pool
 from trainer_hooks.frameworks.rank import engine_guard
@@ -71,6 +73,7 @@ def _watcher_failed(message, *args):
 @contextlib.contextmanager
 def simulated(verbose=False):
     """Return the context in which `world.simulate` can be called."""
+    use_adapter(fake_framework.EITHER)
     real = {"time": time, "threading": threading, "queue": queue}
     packages = (
         "trainer_hooks.cells",
