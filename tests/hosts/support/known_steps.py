@@ -34,7 +34,10 @@ FUNCTIONS = {
     "slime": """
         slime_plugins.models.glm4.get_glm_spec
         slime_plugins.models.glm5.glm5.get_glm5_spec
+        slime_plugins.models.glm5_next.model.get_glm5_next_model_provider
         slime_plugins.models.minimax_m2.get_minimax_m2_layer_spec
+        slime_plugins.models.nemotron_h.get_nemotron_h_model_provider
+        slime_plugins.models.nemotron_h_vl.get_nemotron_h_vl_model_provider
         slime_plugins.models.qwen3_5.get_qwen3_5_spec
         slime_plugins.models.qwen3_5_vl.get_qwen3_5_vl_model_provider
         slime_plugins.models.qwen3_next.get_qwen3_next_spec

@@ -107,7 +107,7 @@ def _spec_on(flags, total):
         return None
 
 
-def render(examples, framework, commit):
+def render(examples, framework, release):
     accepted = [one for one in examples if not one.problems and not one.failure]
     serving = [one.memory for one in accepted if one.memory]
     drafts = Counter(memory.drafts for memory in serving)
@@ -123,7 +123,7 @@ With `--rollout-backend megatron` added, the options of **{len(accepted)} of {le
 Of the {len(serving)} that start rollout servers, the estimate below fits {fitting},
 and **{sum(not one.inexact for one in accepted if one.memory)}** accept [`--true-on-policy`](true_on_policy.md).
 
-`tests/hosts/support/scripts.py` generates this page for commit `{commit[:12]}`. It passes each script's options through the
+`tests/hosts/support/scripts.py` generates this page for {release}. It passes each script's options through the
 launcher and the framework's parser, with a `config.json` reconstructed from those options. Nothing is trained.
 
 `tests/hosts/test_examples.py` also runs the rollout and reward functions of these examples on a CPU server, with a scripted

@@ -69,6 +69,7 @@ MODEL_TYPES = {
     r"DeepSeek-V3\.2": "deepseek_v32",
     "DeepSeek|Moonlight": "deepseek_v3",
     "JoyAI": "joyai_llm_flash",
+    r"GLM-5\.3-Flash": "glm5_next",
     "GLM-5": "glm_moe_dsa",
     r"GLM-4\.7-Flash": "glm4_moe_lite",
     r"GLM-4\.": "glm4_moe",
@@ -407,7 +408,7 @@ def alone[T](function: Callable[..., T], *arguments: Any) -> T:
 
 
 def page(found: list[Example]) -> str:
-    return render(found, {"miles": "Miles", "slime": "slime"}[FRAMEWORK], ADAPTER.tested_commits[0])
+    return render(found, {"miles": "Miles", "slime": "slime"}[FRAMEWORK], ADAPTER.release)
 
 
 if __name__ == "__main__":
