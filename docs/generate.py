@@ -78,6 +78,14 @@ def rejected_options() -> Iterator[str]:
             if flags:
                 yield f"\nIn {title}:\n"
                 yield from (f"- {', '.join(names)}: {remedy}" for remedy, names in flags.items())
+    yield "\n## Wrong results of the framework alone"
+    yield "\nThe launcher corrects or refuses these, unless the installed source has upstream's correction."
+    for adapter in adapters:
+        if adapter.faults:
+            yield f"\n### {adapter.release}\n\n| Options | Fault | Upstream | The launcher |\n| --- | --- | --- | --- |"
+        for fault in adapter.faults:
+            outcome = "Corrects it." if fault.correction else f"Refuses it; {fault.remedy}."
+            yield _row(fault.options, f"{fault.effect[0].upper()}{fault.effect[1:]}.", fault.upstream, outcome)
 
 
 def metrics() -> Iterator[str]:

@@ -39,6 +39,8 @@ class Adapter:
     absent_options: Mapping[str, object] = {}
     #: The rules of `options/rules.py` that apply only here, by feature.
     rules: Mapping[str, Sequence[Any]] = {}
+    #: The wrong results of this release, as in `options/inherited_faults.py`.
+    faults: Sequence[Any] = ()
 
     #: The import paths of the framework's own synchronous rollout functions, and the prefix of its own data sources.
     rollout_functions: tuple[str, ...] = ()

@@ -45,7 +45,9 @@ def table(base=Targets, **rows):
 def faked(real, **changes):
     """Return a copy of an adapter that needs no framework, with these attributes."""
     fake = copy.copy(real)
-    vars(fake).update({"targets": table(real.targets), "absent_option": lambda args, name: None} | changes)
+    vars(fake).update(
+        {"faults": (), "targets": table(real.targets), "absent_option": lambda args, name: None} | changes
+    )
     return fake
 
 

@@ -96,7 +96,12 @@ def make_job(directory: Path, **shape: Any) -> Path:
 
 @contextlib.contextmanager
 def started(
-    job: Path, more: str, ranks: int = 1, actor: type = StepActor, options: Any = jobs.options
+    job: Path,
+    more: str,
+    ranks: int = 1,
+    actor: type = StepActor,
+    options: Any = jobs.options,
+    prepare: Any = lambda args: None,
 ) -> Iterator[Any]:
     """Start the roles without cells, as the launcher would. Provide the `Harness`, whose last world is the actor's."""
     for module in _PRELOAD:
@@ -107,6 +112,7 @@ def started(
         return [word for word in options(directory, *given, gpus=ranks) if not (is_tied and "--untie" in word)]
 
     with Harness(job, *f"{ONE_STEP} {more}".split(), options=command, add=add_launcher_arguments) as host:
+        prepare(host.args)
         use_memory_hooks(host.args)
         roles = ("critic", "actor") if host.args.use_critic else ("actor",)
         host.worlds = [World(actor, host.args_of(role), ranks, host.log, role) for role in roles]

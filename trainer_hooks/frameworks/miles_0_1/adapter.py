@@ -11,6 +11,7 @@ from typing import Any
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
 from trainer_hooks.frameworks.miles_0_1 import lora_options
+from trainer_hooks.frameworks.miles_0_1.faults import FAULTS
 from trainer_hooks.frameworks.miles_0_1.lora_start import use_loaded_adapter
 from trainer_hooks.frameworks.miles_0_1.targets import ManagerTargets
 from trainer_hooks.frameworks.miles_0_2.adapter import MilesAdapter
@@ -36,6 +37,7 @@ class _ManagerAdapter(MilesAdapter):
     release = "Miles v0.1.0"
     tested_commits = ("78527b9102b3a5f15891128cbec3ac6c2dc4089e",)
     targets = ManagerTargets
+    faults = FAULTS
     absent_options = {**MilesAdapter.absent_options, **dict.fromkeys(_LATER_OPTIONS.split())}
 
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:

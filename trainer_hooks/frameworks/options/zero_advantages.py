@@ -27,8 +27,6 @@ _SAFE_HOOKS = frozenset(
         *("rm", "rollout_log_function", "update_weight_post_write"),
     )
 )
-#: The framework's own importance weights only multiply the policy loss of a token.
-_SAFE_FUNCTIONS = ("vanilla_tis_function", "icepop_function")
 _LOSS_COEFFICIENT = re.compile(r"\w+_loss_coeff?")
 
 
@@ -89,13 +87,14 @@ def trainer_functions(args: Namespace) -> dict[str, str]:
             continue
         if name in replaced and str(path).startswith("trainer_hooks.frameworks."):
             path = replaced[name]
-        if path and not _is_safe_function(str(path)):
+        if path and not is_built_in_tis(path):
             functions[_flag(name)] = path
     return functions
 
 
-def _is_safe_function(path: str) -> bool:
-    return path.startswith(f"{adapter().package}.backends.") and path.rpartition(".")[2] in _SAFE_FUNCTIONS
+def is_built_in_tis(path: object) -> bool:
+    """Return whether `path` names one of the framework's own importance weights, which only multiply a token's loss."""
+    return str(path) in (f"{adapter().tis_module}.{name}_function" for name in ("vanilla_tis", "icepop"))
 
 
 def _rule_obstacles(args: Namespace) -> Iterator[Obstacle]:

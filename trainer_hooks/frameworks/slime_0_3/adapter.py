@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
+from trainer_hooks.frameworks.slime_0_3.faults import FAULTS
 from trainer_hooks.frameworks.slime_0_4.adapter import SlimeAdapter
 from trainer_hooks.frameworks.slime_0_4.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime_0_4.targets import ACTOR, CELLS, ROLLOUT, ROLLOUTS, SlimeTargets
@@ -30,6 +31,7 @@ class _OlderAdapter(SlimeAdapter):
     release = "slime v0.3.1"
     tested_commits = ("a6272da0d4f3d0a08520c99a2f3b4f6c887960dc",)
     targets = _OlderTargets
+    faults = FAULTS
     absent_options = {**SlimeAdapter.absent_options, "use_score_centering": False}
     data_sources = ("slime.rollout.data_source.",)
     model_files = ("config.json",)

@@ -13,6 +13,7 @@ from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import common_problems, group_problems
 from trainer_hooks.frameworks.options.lean_steps import given_flags
+from trainer_hooks.frameworks.slime_0_4.faults import FAULTS
 from trainer_hooks.frameworks.slime_0_4.rules import RULES
 from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets, SlimeTargets
 from trainer_hooks.frameworks.targets import Feature
@@ -116,6 +117,7 @@ class _ServingAdapter(SlimeAdapter):
     #: That release, and main of 2026-12-29.
     tested_commits = ("0b0c277d5b4cc66efc3b6db269e2e5184e8f3b1e", "d07f0eb18a951beb0c6883d52d00d19fae854685")
     targets = ServingTargets
+    faults = FAULTS
     refusals = dict.fromkeys((Feature.AHEAD, Feature.OPEN_SAMPLES), "the adapter for slime v0.4.0 does not have that")
     data_sources = ("slime.data.data_source.",)
     #: A Hugging Face model, or slime's pointer to a branch.
