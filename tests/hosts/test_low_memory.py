@@ -8,7 +8,17 @@ import inspect
 import pytest
 import torch
 from framework_modules import framework_module
-from one_step import ONE_STEP, TOLERANCE, Outcome, StepActor, assert_same_step, make_job, step_alone
+from one_step import (
+    ONE_STEP,
+    SCORE_CENTERING,
+    TOLERANCE,
+    Outcome,
+    StepActor,
+    add_top_logprobs,
+    assert_same_step,
+    make_job,
+    step_alone,
+)
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
@@ -24,6 +34,7 @@ PACKED = f"{THREE_PASSES} --use-dynamic-batch-size --max-tokens-per-gpu 128"
 SFT = "--loss-type sft_loss --calculate-per-token-loss --disable-compute-advantages-and-returns"
 CP2 = "--context-parallel-size 2 --cp-comm-type all_gather"
 ALLGATHER_CP = f"{CP2} --allgather-cp --custom-megatron-init-path {__name__}.without_attention"
+WITH_CENTERING = ("slime-v0.4.0", "slime-main")
 #: The job, its options, the ranks, and the frameworks that have these options.
 CASES = {
     "one rank": ("plain", f"{PACKED} --custom-megatron-init-path {__name__}.halve_entropy_coef", 1, ALL),
@@ -38,14 +49,20 @@ CASES = {
     "sft": ("plain", SFT, 1, ALL),
     "critic": ("plain", "--advantage-estimator ppo --rollout-temperature 0.8", 1, ALL[:1]),
     "distillation": ("plain", "--use-opd --opd-type megatron --opd-teacher-load {reference}", 1, ALL[:1]),
+    "centering": ("centered", f"{SCORE_CENTERING} {PACKED}", 1, WITH_CENTERING),
+    "centering, tp": ("centered", f"{SCORE_CENTERING} --tensor-model-parallel-size 2", 2, WITH_CENTERING),
+    "centering, cp": ("centered", f"{SCORE_CENTERING} {CP2}", 2, WITH_CENTERING),
+    "centering, allgather": ("centered", f"{SCORE_CENTERING} {ALLGATHER_CP}", 2, WITH_CENTERING),
+    "centering, recomputed": ("centered", f"{SCORE_CENTERING} --recompute-loss-function", 1, WITH_CENTERING),
 }
 #: The default tests of Miles, which CI runs.
-QUICK = {("one rank", "bfloat16"), ("tp", "float32")}
+QUICK = {("one rank", "bfloat16"), ("tp", "float32"), ("centering", "float32")}
 
 
 @pytest.fixture(scope="module")
 def jobs(tmp_path_factory):
-    return {name: make_job(tmp_path_factory.mktemp(name), tied=name == "tied") for name in ("plain", "tied")}
+    made = {name: make_job(tmp_path_factory.mktemp(name), tied=name == "tied") for name in ("plain", "tied")}
+    return made | {"centered": add_top_logprobs(make_job(tmp_path_factory.mktemp("centered")))}
 
 
 @pytest.fixture
@@ -84,7 +101,7 @@ def _cases():
 def test_the_step_is_that_of_the_framework_alone(jobs, reference, dtype, tolerance, case):
     job, options, ranks, _ = CASES[case]
     options = options.format(reference=reference)
-    if FRAMEWORK == "slime" and "--use-kl-loss" in options and job == "plain":
+    if FRAMEWORK == "slime" and "--use-kl-loss" in options and job != "tied":
         options += f" --ref-load {reference}"
     elif FRAMEWORK == "slime" and "--use-kl-loss" in options:
         options += f" --ref-load {jobs[job]}/hf"
@@ -114,13 +131,15 @@ def step_in_cells(job, output, options, actor=StepActor, **layout):
     [
         pytest.param("--entropy-coef 0.01", "", id="entropy", marks=pytest.mark.contract),
         pytest.param("--calculate-per-token-loss", SKIP, id="skipping"),
+        pytest.param(SCORE_CENTERING, SKIP, id="centering", marks=pytest.mark.only(*WITH_CENTERING)),
         pytest.param("--advantage-estimator ppo", "", id="critic", marks=pytest.mark.only("slime")),
     ],
 )
 def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, tolerance, options, in_cells):
     options += " --rollout-temperature 0.8"
-    expected = step_alone(jobs["plain"], options)
-    found = step_in_cells(jobs["plain"], tmp_path, f"{options} {in_cells} {LOW_MEMORY}")
+    job = jobs["centered" if SCORE_CENTERING in options else "plain"]
+    expected = step_alone(job, options)
+    found = step_in_cells(job, tmp_path, f"{options} {in_cells} {LOW_MEMORY}")
     names = [name for name in expected.metrics if "train/" in name]
     if in_cells:  # The other means cover only the trained samples.
         names = [f"actor train/{name}" for name in ("loss", "pg_loss", "grad_norm")]

@@ -143,6 +143,12 @@ class Adapter:
         """Make the framework train in cells. Call this in the driver. Raise ConfigError for unsupported options."""
         raise NotImplementedError
 
+    def further_tokens(self, args: Namespace, batch: Mapping[str, Any], logits: Any, until: ExitStack) -> Any:
+        """For --low-memory-logprobs, return the tokens [B * T, k] whose logprobs the loss needs beside the sampled ones.
+
+        Return None if it needs none. Otherwise, make the loss read them from `SealedLogits` until the stack is closed.
+        """
+
     def has_old_logprob_pass(self, args: Namespace) -> bool:
         """Return whether the policy's old logprobs get a forward pass, in a run that does not take the rollout's."""
         raise NotImplementedError

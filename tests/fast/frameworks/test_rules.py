@@ -83,6 +83,8 @@ def test_no_stand_in_for_a_framework_function_drops_unknown_arguments():
         "engine_guard.py: lambda",  # The calls of a dead engine.
         "process.py: stand_by",  # The framework's constructor gets all arguments later.
         "router.py: lambda",  # These find a request's URL, and the request itself is sent whole.
+        "score_centering.py: note_tokens",  # These replace a softmax, whose parameters the table checks.
+        "score_centering.py: already_computed",
         "server_protocols.py: start_engines",  # A type.
     }
 

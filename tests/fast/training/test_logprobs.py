@@ -78,6 +78,53 @@ def test_values_and_gradients_equal_plain_autograd(n, vocab, temperature, seed):
     torch.testing.assert_close(grad, expected, rtol=1e-9, atol=1e-10)
 
 
+def _further_case(seed, dtype=torch.float64):
+    """Half of the rows have their target among the further tokens."""
+    g = torch.Generator().manual_seed(seed)
+    logits = (torch.randn(10, 16, generator=g, dtype=torch.float64) * 3).to(dtype)
+    order = torch.rand(10, 16, generator=g).argsort(-1)
+    targets = torch.where(torch.arange(10) % 2 == 0, order[:, 1], order[:, -1])
+    return logits, targets, order[:, :4], torch.randn(10, 6, generator=g, dtype=torch.float64)
+
+
+def _further_reference(logits, targets, further, weights):
+    logits = logits.double().requires_grad_()
+    others = torch.log_softmax(logits / 0.6, -1).gather(-1, further)
+    values = torch.cat([torch.stack(reference(logits, targets, 0.6), 1), others], 1)
+    return values.detach(), *torch.autograd.grad((weights * values).sum(), logits)
+
+
+def _further_scores(logits, targets, further, weights, group=None):
+    logits = logits.clone().requires_grad_()
+    *own, others = scores.scores_with_further_tokens(logits.clone(), targets, further, temperature=0.6, group=group)
+    values = torch.cat([torch.stack(own, 1), others], 1)
+    return values.detach(), *torch.autograd.grad((weights * values).sum(), logits)
+
+
+@pytest.mark.usefixtures("few_at_once")
+@pytest.mark.parametrize("seed", range(3))
+def test_the_logprobs_of_further_tokens_and_their_gradient_equal_plain_autograd(seed):
+    case = _further_case(seed)
+    torch.testing.assert_close(_further_scores(*case), _further_reference(*case), rtol=1e-9, atol=1e-10)
+
+
+def test_the_gradient_of_further_tokens_is_rounded_once():
+    case = _further_case(0, torch.bfloat16)
+    torch.testing.assert_close(_further_scores(*case)[1].double(), _further_reference(*case)[1], rtol=2**-8, atol=1e-6)
+
+
+def _further_in_parallel(rank, world):
+    logits, *rest = _further_case(0)
+    return _further_scores(logits.chunk(world, -1)[rank], *rest, group=torch.distributed.group.WORLD)
+
+
+@pytest.mark.timeout(300)
+def test_further_tokens_on_two_ranks_equal_plain_autograd():
+    values, gradients = zip(*run_ranks(_further_in_parallel, 2, timeout=240), strict=True)
+    expected, gradient = _further_reference(*_further_case(0))
+    torch.testing.assert_close((*values, torch.cat(gradients, -1)), (expected, expected, gradient))
+
+
 def test_bfloat16_logits_give_float32_results_and_an_in_place_gradient():
     logits = torch.randn(6, 11, dtype=torch.bfloat16)
     before, targets = logits.clone().requires_grad_(), torch.randint(0, 11, (6,))

@@ -21,6 +21,9 @@ from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.process import gradients
 
 ONE_STEP = "--global-batch-size 16 --data-pad-size-multiplier 4"
+#: The loss of slime's example scripts on its main branch, with fewer top tokens.
+SCORE_CENTERING = """--use-score-centering --score-centering-top-k 8 --pg-loss-type reinforce --use-tis --tis-clip-low 0
+    --tis-clip 2 --disable-grpo-std-normalization --calculate-per-token-loss"""
 TOLERANCE = {"float32": 1e-6, "bfloat16": 1e-3}
 #: What every rank would import while it starts.
 _PRELOAD = ("torch._dynamo", "transformers.models.qwen3", "transformers.models.auto.tokenization_auto")
@@ -92,6 +95,16 @@ def make_job(directory: Path, **shape: Any) -> Path:
             sample["reward"] = 1.0
     torch.save(saved, directory / "0.pt")
     return directory
+
+
+def add_top_logprobs(job: Path) -> Path:
+    """Give each response token the sampler's top tokens that `SCORE_CENTERING` needs."""
+    saved, generator = torch.load(job / "0.pt"), torch.Generator().manual_seed(0)
+    for sample in saved["samples"]:
+        top = torch.randn(sample["response_length"], 38, generator=generator).log_softmax(-1).topk(8)
+        sample |= {"rollout_topk_token_ids": top.indices.int(), "rollout_topk_log_probs": top.values}
+    torch.save(saved, job / "0.pt")
+    return job
 
 
 @contextlib.contextmanager

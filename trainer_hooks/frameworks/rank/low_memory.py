@@ -14,6 +14,7 @@ import os
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from types import ModuleType
 from typing import Any, NoReturn
 
@@ -29,7 +30,7 @@ from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments, unscaled, users_of_logprobs
-from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
+from trainer_hooks.trainer.step.logprobs import scores_with_further_tokens
 
 _SOFTMAX = "calculate_log_probs_and_entropy"
 #: The keywords of `_SOFTMAX` that change no logprob. `unscaled` clears `true_on_policy`, the only user of `vocab_size`.
@@ -106,14 +107,19 @@ class Scores:
         if not source.startswith(self._source_folders):
             _refuse(f"{namespace['__name__']}.{name} has been replaced ({source})")
 
-    def _compute(self, logits: Tensor, args: Namespace, batch: Mapping[str, Any]) -> Tensor:
+    def _compute(
+        self, logits: Tensor, args: Namespace, batch: Mapping[str, Any], further: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
+        """Return the scores, and the logprobs [B, T, k] of the `further` tokens [B * T, k]."""
         flat = logits.flatten(0, 1)
         rows, tokens = zip(*self._responses.rows(logits, args, batch, batch["unconcat_tokens"]), strict=True)
         targets = flat.new_zeros(len(flat), dtype=torch.long)
         targets[torch.cat(rows)] = torch.cat(tokens).long()
         group = mpu.get_tensor_model_parallel_group()
-        scores = token_logprobs_and_entropy(flat, targets, temperature=view(args).rollout_temperature, group=group)
-        return torch.stack(scores, 1).view(*logits.shape[:2], 2)
+        *scores, others = scores_with_further_tokens(
+            flat, targets, further, temperature=view(args).rollout_temperature, group=group
+        )
+        return torch.stack(scores, 1).view(*logits.shape[:2], 2), others.unflatten(0, logits.shape[:2])
 
     def select(self, original: Original, logits: Tensor, *, args: Namespace, **options: Any) -> Any:
         """Let the framework select each response's logprobs and entropy from those of all tokens."""
@@ -121,7 +127,7 @@ class Scores:
             _refuse(f"get_log_probs_and_entropy was given {', '.join(unknown)}")
         self._check_softmax()  # A hook can also run after the start.
         if not isinstance(logits, SealedLogits):
-            scores = self._compute(logits, args, options)
+            scores, _ = self._compute(logits, args, options)
         elif logits.request == _request(args, options):
             scores = logits.scores
         else:
@@ -141,9 +147,11 @@ class Scores:
     ) -> Any:
         """Let the gradient reach the logits only through their logprobs and entropy."""
         *sizes, logits = rest
-        scores = self._compute(logits, args, batch)
-        sealed = SealedLogits.of(logits, scores, _request(args, batch))
-        loss, *extras = original(args, batch, *sizes, sealed, **options)
+        with ExitStack() as patches:
+            scores, others = self._compute(logits, args, batch, adapter().further_tokens(args, batch, logits, patches))
+            sealed = SealedLogits.of(logits, scores, _request(args, batch))
+            sealed.further_logprobs = others
+            loss, *extras = original(args, batch, *sizes, sealed, **options)
         return loss + scores[:, :0].sum(), *extras  # A CP rank without a response must run the backward pass too.
 
 
@@ -177,10 +185,12 @@ class SealedLogits(Tensor):
     Attributes:
         hidden: The real logits, detached.
         scores: Their logprobs and entropy, computed for the tokens and temperature in `request`.
+        further_logprobs: Those of the tokens that `Adapter.further_tokens` has named, as [B, T, k].
     """
 
     hidden: Tensor
     scores: Tensor
+    further_logprobs: Tensor
     request: tuple[object, ...]
 
     @classmethod

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from megatron_rollout.patches import Original
@@ -135,6 +136,11 @@ class _ServingAdapter(SlimeAdapter):
         from trainer_hooks.frameworks.slime_0_4.serving_cluster import use_servers
 
         use_servers(args)
+
+    def further_tokens(self, args: Namespace, batch: Mapping[str, Any], logits: Any, until: ExitStack) -> Any:
+        from trainer_hooks.frameworks.slime_0_4.score_centering import top_tokens
+
+        return top_tokens(args, batch, logits, until) if args.use_score_centering else None
 
     def use_trainer_cells(self, args: Namespace) -> None:
         from trainer_hooks.frameworks.slime_0_4.startup import use_trainer_cells

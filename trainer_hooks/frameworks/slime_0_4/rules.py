@@ -17,7 +17,6 @@ RULES: dict[str, list[Rule]] = {
     ],
     LOW_MEMORY: [
         Rule("--rollout-top-p", "the replay of top-p masks the logits; use 1", (1,)),
-        Rule("--use-score-centering", "it reads the logits of the top tokens; leave out one of the two options"),
     ],
     CELLS: [
         Rule("--release-train", "trainer cells keep their processes; leave it out"),

@@ -119,9 +119,11 @@ class SlimeTargets(Targets):
 
 
 class ServingTargets(SlimeTargets):
-    """The whole table, with the rows for `ServingCluster` and slime's own recovery."""
+    """The whole table, with the rows for score centering, `ServingCluster` and slime's own recovery."""
 
     serving_cluster = Target("slime.ray.serving", "ServingCluster", ROLLOUTS)
+    centering_terms = Target(_LOSS, "get_score_centering_terms(args, batch, logits)", LOW_MEMORY)
+    top_logprobs = Target(_LOSS, "calculate_topk_log_probs(logits, token_ids)", LOW_MEMORY)
     attach_manager = Target(_PLACEMENT, "_attach_rollout_manager", CELLS)
     create_placement_groups = Target(_PLACEMENT, "create_placement_groups", CELLS)
     placement_layout = Target(_PLACEMENT, "_get_placement_group_layout", CELLS)

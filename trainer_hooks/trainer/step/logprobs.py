@@ -42,7 +42,7 @@ def token_logprobs_and_entropy(
     Returns:
         (logprobs, entropy), each [N] in nats and at least float32, identical on all ranks of `group`.
     """
-    divisor = temperature if temperature >= GREEDY_BELOW else 1.0
+    divisor = _divisor(temperature)
     exact = None
     if invariant:
         from megatron_rollout.kernels.exact.logprobs import exact_logprobs
@@ -50,7 +50,24 @@ def token_logprobs_and_entropy(
         vocab_size = logits.shape[1] * (1 if group is None else group.size())
         divisors = torch.full(targets.shape, divisor, dtype=torch.float32, device=logits.device)
         exact = exact_logprobs(logits.detach(), targets, divisors, vocab_size, group=group)
-    return _TokenScores.apply(logits, targets, divisor, group, exact)
+    logprobs, entropy, _ = _TokenScores.apply(logits, targets, divisor, group, exact, None)
+    return logprobs, entropy
+
+
+def scores_with_further_tokens(
+    logits: Tensor, targets: Tensor, further: Tensor | None, *, temperature: float, group: ProcessGroup | None
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the results of `token_logprobs_and_entropy`, and the differentiable logprobs [N, k] of `further` tokens.
+
+    `further` is int64 [N, k], or None for k = 0. A row may repeat a token only if those logprobs get no gradient.
+    """
+    scores: tuple[Tensor, Tensor, Tensor]
+    scores = _TokenScores.apply(logits, targets, _divisor(temperature), group, None, further)
+    return scores
+
+
+def _divisor(temperature: float) -> float:
+    return temperature if temperature >= GREEDY_BELOW else 1.0
 
 
 class _TokenScores(torch.autograd.Function):
@@ -63,11 +80,16 @@ class _TokenScores(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, logits: Tensor, targets: Tensor, divisor: float, group: ProcessGroup | None, exact: Tensor | None
-    ) -> tuple[Tensor, Tensor]:
-        column = targets if group is None else targets - group.rank() * logits.shape[1]
-        elsewhere = (column < 0) | (column >= logits.shape[1])
-        column = column.masked_fill(elsewhere, -1)
+        ctx: Any,
+        logits: Tensor,
+        targets: Tensor,
+        divisor: float,
+        group: ProcessGroup | None,
+        exact: Tensor | None,
+        further: Tensor | None,
+    ) -> tuple[Tensor, Tensor, Tensor]:
+        column = _local_columns(targets, logits, group)
+        elsewhere = column < 0
         peak, sums = _sums(logits, column, divisor)
         if group is not None:
             local_peak = peak.clone()
@@ -79,16 +101,40 @@ class _TokenScores(torch.autograd.Function):
             dist.all_reduce(sums, group=group)
         log_sum = sums[0].log()
         entropy = log_sum - sums[2] / sums[0]
-        ctx.save_for_backward(logits, column, peak + log_sum, entropy)
+        log_z, logprobs = peak + log_sum, sums[1] - log_sum
+        columns, further_logprobs = None, log_z.new_empty(len(log_z), 0)
+        if further is not None:
+            columns = _local_columns(further, logits, group)
+            chosen = logits.gather(-1, columns.clamp(min=0)).to(log_z.dtype).masked_fill_(columns < 0, 0)
+            if group is not None:
+                dist.all_reduce(chosen, group=group)
+            further_logprobs = chosen / divisor - log_z[:, None]
+        ctx.save_for_backward(logits, column, log_z, entropy, columns, logprobs, further_logprobs)
         ctx.divisor = divisor
-        return sums[1] - log_sum if exact is None else exact, entropy
+        return logprobs if exact is None else exact, entropy, further_logprobs
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, grad_logprobs: Tensor, grad_entropy: Tensor) -> tuple[Tensor, None, None, None, None]:
-        logits, column, log_z, entropy = ctx.saved_tensors
-        _to_gradient_(logits, column, log_z, entropy, grad_logprobs, grad_entropy, ctx.divisor)
-        return logits, None, None, None, None
+    def backward(ctx: Any, g: Tensor, h: Tensor, g_further: Tensor) -> tuple[Tensor | None, ...]:
+        logits, column, log_z, entropy, columns, logprobs, further_logprobs = ctx.saved_tensors
+        g_all = g if columns is None else g + g_further.sum(-1)
+        _to_gradient_(logits, column, log_z, entropy, g_all, h, ctx.divisor)
+        if columns is not None:  # That is right for all other tokens. These are written anew, so they are rounded once.
+            own = g_further + g[:, None] * (columns == column[:, None])
+            for at, log_p, direct in (
+                (column[:, None], logprobs[:, None], g[:, None]),
+                (columns, further_logprobs, own),
+            ):
+                shared = log_p.exp() * (g_all[:, None] + h[:, None] * (log_p.clamp_min(_LOG_ZERO) + entropy[:, None]))
+                rows, slots = (at >= 0).nonzero(as_tuple=True)
+                logits[rows, at[rows, slots]] = ((direct - shared)[rows, slots] / ctx.divisor).to(logits.dtype)
+        return logits, None, None, None, None, None
+
+
+def _local_columns(tokens: Tensor, logits: Tensor, group: ProcessGroup | None) -> Tensor:
+    """Return the tokens' columns in this rank's `logits`, with -1 for those of another rank."""
+    columns = tokens if group is None else tokens - group.rank() * logits.shape[1]
+    return columns.masked_fill((columns < 0) | (columns >= logits.shape[1]), -1)
 
 
 def _sums(logits: Tensor, column: Tensor, divisor: float) -> tuple[Tensor, Tensor]:
