@@ -129,6 +129,9 @@ class Adapter:
         """Make the framework start Megatron servers instead of SGLang. Call this in the driver."""
         raise NotImplementedError
 
+    def use_sglang(self, args: Namespace) -> None:
+        """Adapt a run whose servers are SGLang's. Call this in the driver."""
+
     def has_own_router(self, args: Namespace) -> bool:
         """Return whether the run has the framework's own router, and not sglang-router."""
         return False

@@ -7,6 +7,7 @@ from argparse import Namespace
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
 from trainer_hooks.frameworks.slime_0_3.faults import FAULTS
 from trainer_hooks.frameworks.slime_0_4.adapter import SlimeAdapter
+from trainer_hooks.frameworks.slime_0_4.draft_model import keep_draft_model
 from trainer_hooks.frameworks.slime_0_4.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime_0_4.targets import ACTOR, CELLS, ROLLOUT, ROLLOUTS, SlimeTargets
 from trainer_hooks.frameworks.slime_0_4.watching import with_watch
@@ -43,6 +44,9 @@ class _OlderAdapter(SlimeAdapter):
             from trainer_hooks.frameworks.slime_0_3.update_retry import use_update_retries
 
             use_update_retries(args)
+
+    def use_sglang(self, args: Namespace) -> None:
+        keep_draft_model(args, self.targets.manager)
 
     def use_trainer_cells(self, args: Namespace) -> None:
         from trainer_hooks.frameworks.slime_0_3.cells import use_trainer_cells

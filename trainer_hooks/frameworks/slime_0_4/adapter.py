@@ -14,6 +14,7 @@ from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import common_problems, group_problems
 from trainer_hooks.frameworks.options.lean_steps import given_flags
+from trainer_hooks.frameworks.slime_0_4.draft_model import keep_draft_model
 from trainer_hooks.frameworks.slime_0_4.faults import FAULTS
 from trainer_hooks.frameworks.slime_0_4.rules import RULES
 from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets, SlimeTargets
@@ -136,6 +137,9 @@ class _ServingAdapter(SlimeAdapter):
         from trainer_hooks.frameworks.slime_0_4.serving_cluster import use_servers
 
         use_servers(args)
+
+    def use_sglang(self, args: Namespace) -> None:
+        keep_draft_model(args, ServingTargets.manager, ServingTargets.serving_cluster)
 
     def further_tokens(self, args: Namespace, batch: Mapping[str, Any], logits: Any, until: ExitStack) -> Any:
         from trainer_hooks.frameworks.slime_0_4.score_centering import top_tokens
