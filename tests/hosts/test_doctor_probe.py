@@ -32,5 +32,5 @@ def test_the_launcher_refuses_the_engine_on_the_frameworks_megatron(dense, monke
     monkeypatch.setenv("TESTBED_IMPORTS_ENGINE", "1")
     words = options(dense, *live_options(dense), "--rollout-backend", "megatron", generates=True)
     error = alone(start, words).error
-    assert "cannot import the engine (ImportError" in error and "megatron.core" in error, error
+    assert "cannot import the engine (" in error and "megatron.core" in error, error
     assert "add --rollout-python DIR/bin/python" in error

@@ -28,6 +28,7 @@ from framework_runs import PYTHON
 
 from megatron_rollout.types import FIELDS_PROBE
 from tests.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.router import HttpRouter, extend_retries
 
 #: Seconds after which a dead worker leaves sglang-router. The supervisor takes up to 2 s.
@@ -137,7 +138,7 @@ class Stack:
         parser = argparse.ArgumentParser()
         with mock.patch.object(sys, "argv", ["train.py", "--rollout-batch-size", "2"]):
             getattr(framework_module("utils.arguments"), f"get_{FRAMEWORK}_extra_args_provider")()(parser)
-            self.defaults = vars(parser.parse_args())
+            self.defaults = vars(add_launcher_arguments(parser).parse_args())
         self.server = server.stdout.readline().strip()
         assert self.server, "the server did not start"
         transformers.Qwen3VLVideoProcessor().save_pretrained(directory / "vlm")  # The project lacks torchvision.
