@@ -20,6 +20,7 @@ from megatron_rollout.http.protocol import parse
 from megatron_rollout.serve.args import option_problems, parser
 from megatron_rollout.serve.ignored_flags import HARMLESS
 from megatron_rollout.serve.sglang_plugin import VARIABLE
+from tests.fast.http_api.sglang_requests import RECORD, request_fields
 from trainer_hooks.compare import cli as compare
 from trainer_hooks.compare.client import Client, ServerError
 from trainer_hooks.compare.engines import by_name, engines_of
@@ -61,6 +62,12 @@ def test_the_launcher_starts_our_server_which_takes_sglangs_requests(sglang, sur
 def test_the_requests_that_need_a_trainer_are_valid(surface, name):
     model, body = getattr(control, name), surface["requests"][name]
     assert parse(model, body).model_fields_set == model.model_fields.keys() <= body.keys()
+
+
+def test_the_record_of_sglangs_request_classes_is_current(sglang):
+    find = "import importlib.util; print(importlib.util.find_spec('sglang').origin)"
+    package = Path(subprocess.check_output([sglang, "-c", find], text=True, timeout=60).strip()).parent
+    assert request_fields(package) == json.loads(RECORD.read_text())
 
 
 def test_a_flag_that_we_implement_has_all_of_sglangs_spellings(surface):

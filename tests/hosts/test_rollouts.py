@@ -225,7 +225,7 @@ async def reward_of_reference(args: Any, sample: Any) -> int:
 
     asked = {"input_ids": sample.tokens, "sampling_params": {"max_new_tokens": 1}}
     answer = await post(get_model_url(args, "reference", "/generate"), asked)
-    return int(answer["meta_info"]["weight_version"] == "0")
+    return int(answer["meta_info"]["weight_version"] == "default")
 
 
 @pytest.mark.only("slime")

@@ -18,6 +18,7 @@ from typing import Any
 import httpx
 
 from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
+from megatron_rollout.refit.version_labels import as_number
 from megatron_rollout.runtime.directories import directory_of
 from megatron_rollout.runtime.ray_utils import own_host, ray
 from megatron_rollout.runtime.threads import take_all, wait_until
@@ -177,13 +178,18 @@ class ExternalEngine:
         known: dict[str, Callable[..., Any]] = {
             "join_refit_group": self._join_refit_group,
             "refit": self._refit,
-            "checksum": lambda: self._post("/weights_checker", {"action": "checksum"})["checksums"],
+            "checksum": self._checksums,
             # The server does not share its GPUs, and it pauses by itself during a weight update.
             **dict.fromkeys(("pause", "resume", "suspend", "resume_memory", "drop_prefix_cache"), lambda **_: None),
         }
         if command not in known:
             raise ValueError(f"an external SGLang server has no command {command!r}")
         return known[command](**arguments)
+
+    def _checksums(self) -> dict[str, str]:
+        """Return the checksums of the tensors that the built-in trainer has, without a vision encoder's or an MTP head's."""
+        answer = self._post("/weights_checker", {"action": "checksum"})
+        return {name: value for name, value in answer["checksums"].items() if name not in answer.get("optional", ())}
 
     def _join_refit_group(self, *, transport: str, group: Mapping[str, Any], **_: Any) -> None:
         if transport != "disk":
@@ -256,10 +262,8 @@ def output_of(request: GenerationRequest, answer: dict[str, Any]) -> GenerationO
     finish = meta["finish_reason"] or {"type": "abort"}
     start = len(request.output_ids)
     experts = meta.get("routed_experts")
-    spans = meta.get("weight_versions")  # Only our servers send spans. SGLang sends one version per sample.
-    if spans is None:
-        version = str(meta.get("weight_version", ""))
-        spans = [{"start": 0, "version": version if version.isdecimal() else "0"}]
+    # Older releases of SGLang send one version per sample. A label that is no number, such as "default", counts as 0.
+    spans = meta.get("weight_versions") or [{"start": 0, "version": meta.get("weight_version", "")}]
     return GenerationOutput(
         request_id=request.request_id,
         prompt_ids=request.prompt_ids,
@@ -267,7 +271,7 @@ def output_of(request: GenerationRequest, answer: dict[str, Any]) -> GenerationO
         logprobs=(*request.logprobs, *(float(entry[0]) for entry in entries)),
         weight_versions=(
             *request.weight_versions,
-            *((start + int(span["start"]), int(span["version"])) for span in spans if entries),
+            *((start + int(span["start"]), as_number(str(span["version"])) or 0) for span in spans if entries),
         ),
         finish_reason=finish["type"],
         matched_stop=finish.get("matched"),

@@ -37,7 +37,7 @@ KEEP_ALIVE_S = 120
 #: Seconds that a client may take to send a request's headers.
 HEADERS_S = 20
 #: Read-only routes that need no token. slime reads the server info without one.
-PUBLIC_ROUTES = ("/health", "/health_generate", "/metrics", "/server_info", "/get_server_info")
+PUBLIC_ROUTES = ("/health", "/health_generate", "/ready", "/metrics", "/server_info", "/get_server_info")
 
 
 def _from_arrival(handler: control.Handler) -> control.Handler:

@@ -153,7 +153,7 @@ class Frontend:
 
     max_body_bytes = 64 << 20
     body_timeout_s = 60.0
-    max_samples_per_call = 1024
+    max_samples_per_call = 4096  # Miles scores all samples with equally long prompts in one call.
     max_samples_in_flight = 16384  # This limit is shared by all calls.
     max_call_bytes = 1 << 30  # This limits a call's host memory, as `CallSize` estimates it.
     request_timeout_s = 3600.0  # How long a call waits while the engine takes no step.

@@ -21,9 +21,9 @@ from starlette.responses import PlainTextResponse, Response
 from megatron_rollout import __version__
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
-from megatron_rollout.http.limits import MAX_DIMENSIONS, MAX_ELEMENTS, MAX_RANKS
-from megatron_rollout.http.protocol import JSONReply, RequestModel
-from megatron_rollout.http.sglang import version_name
+from megatron_rollout.http.ignored_fields import refuse_other_fields
+from megatron_rollout.http.limits import MAX_DIMENSIONS, MAX_ELEMENTS, MAX_FIELDS, MAX_LABEL_LENGTH, MAX_RANKS
+from megatron_rollout.http.protocol import JSONReply, RequestModel, field_names, parse
 from megatron_rollout.model.vision.config import read_vision_config
 
 Handler = Callable[[Frontend, Request], Awaitable[Response]]
@@ -39,8 +39,22 @@ GROUP = "weight_update_group"
 async def health(frontend: Frontend, request: Request) -> Response:
     """Answer 200 while the server accepts requests, even if it only queues them. The step loop is not involved."""
     frontend.check_serving()
+    return _health(frontend)
+
+
+async def ready(frontend: Frontend, request: Request) -> Response:
+    """Handle `/ready`: answer 200 only if a new request would run now, and not wait for a pause, sleep or update to end."""
+    frontend.check_serving()
+    frontend.check_first_weights()
+    if (state := frontend.client.status().state) in ("paused", "asleep", "updating"):
+        raise RequestError(503, f"the server is {state}")
+    return _health(frontend)
+
+
+def _health(frontend: Frontend) -> Response:
     status = frontend.client.status()
-    return JSONReply({"status": status.state, "weight_version": status.weight_version})
+    version = frontend.client.versions.number_or_label(status.weight_version)
+    return JSONReply({"status": status.state, "weight_version": version})
 
 
 async def health_generate(frontend: Frontend, request: Request) -> Response:
@@ -49,10 +63,9 @@ async def health_generate(frontend: Frontend, request: Request) -> Response:
     A server without weights passes too, because slime restarts servers that fail this check.
     """
     await frontend.control("ping", timeout_s=frontend.settings.health_timeout_s or frontend.ping_timeout_s)
-    status = frontend.client.status()
-    if status.state == "stopping":
+    if frontend.client.status().state == "stopping":
         frontend.check_serving()
-    return JSONReply({"status": status.state, "weight_version": status.weight_version})
+    return _health(frontend)
 
 
 async def server_info(frontend: Frontend, request: Request) -> Response:
@@ -91,7 +104,7 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
         "model_path": spec.hf_checkpoint,
         "tokenizer_path": spec.tokenizer_path or spec.hf_checkpoint,
         "served_model_name": frontend.model_name,
-        "weight_version": version_name(status.weight_version),
+        "weight_version": frontend.client.versions.label(status.weight_version),
         "vocab_size": frontend.client.architecture.vocab_size,
         "is_generation": True,
         "preferred_sampling_params": None,
@@ -125,7 +138,7 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
 
 
 async def get_weight_version(frontend: Frontend, request: Request) -> Response:
-    return JSONReply({"weight_version": version_name(frontend.client.status().weight_version)})
+    return JSONReply({"weight_version": frontend.client.versions.label(frontend.client.status().weight_version)})
 
 
 async def parallelism_config(frontend: Frontend, request: Request) -> Response:
@@ -169,12 +182,8 @@ def _load(frontend: Frontend) -> dict[str, Any]:
     }
 
 
-def _version(value: Any) -> int:
-    """Parse a weight version, which must fit in int64."""
-    digits = str(value)
-    if digits.isascii() and digits.isdecimal() and len(digits) < 20 and int(digits) < 2**63:
-        return int(digits)
-    raise ValueError("must be a version number in [0, 2**63)")
+def _label(value: Any) -> Any:
+    return str(value) if type(value) is int else value
 
 
 def _decoded(text: Any) -> bytes:
@@ -199,7 +208,9 @@ def _possible_shape(shape: list[int]) -> list[int]:
     return shape
 
 
-Version = Annotated[int, BeforeValidator(_version)]
+Version = Annotated[str, Field(min_length=1, max_length=MAX_LABEL_LENGTH), BeforeValidator(_label)]
+#: The SHA-256 of each tensor's bytes, by name.
+Checksums = dict[str, str]
 #: Which memory to release or resume; None means all. CUDA graphs follow the other two.
 Tags = list[Literal["weights", "kv_cache", "cuda_graph"]] | None
 
@@ -221,11 +232,14 @@ class InitGroup(RequestModel):
         return self
 
 
-class Update(RequestModel):
-    """The fields that all weight update requests share.
+class Selector(RequestModel):
+    """The models that an update concerns. The MTP head takes what is sent for it, but cannot be updated alone."""
 
-    SGLang's `flush_cache` field is ignored, because the server decides when to drop its prefix cache.
-    """
+    selector: Literal["all", "target"] = Field("all", exclude=True)
+
+
+class Update(Selector):
+    """The fields that all weight update requests share."""
 
     load_format: str | None = None
     abort_all_requests: bool = False
@@ -276,6 +290,13 @@ class Profile(RequestModel):
     record_shapes: bool | None = None
 
 
+async def _body[M: RequestModel](frontend: Frontend, request: Request, model: type[M]) -> M:
+    """Read a control request. Raises RequestError 400 for an invalid field, or one that the server would ignore."""
+    fields = await frontend.json(request)
+    refuse_other_fields(fields, field_names(model), request.url.path)
+    return parse(model, fields)
+
+
 def command(path: str, *parts: type[RequestModel], name: str = "", **fields: Any) -> Endpoint:
     """Create an endpoint that passes its body to `RolloutRank.do_<name>`; `name` defaults to the path.
 
@@ -285,7 +306,7 @@ def command(path: str, *parts: type[RequestModel], name: str = "", **fields: Any
     model = create_model(name, __base__=parts or (RequestModel,), **fields)
 
     async def handler(frontend: Frontend, request: Request) -> Response:
-        arguments = (await frontend.body(request, model)).model_dump()
+        arguments = (await _body(frontend, request, model)).model_dump()
         if arguments.pop("abort_all_requests", False) or (name, arguments.get("mode")) == ("pause", "abort"):
             frontend.abort(None)
         result = await frontend.control(name, **arguments)
@@ -304,7 +325,7 @@ class AbortRequest(RequestModel):
 
 async def abort_request(frontend: Frontend, request: Request) -> Response:
     """Abort the call, prompt or sample `rid`, or all requests. Their clients receive the partial responses."""
-    body = await frontend.body(request, AbortRequest)
+    body = await _body(frontend, request, AbortRequest)
     if body.abort_all:
         frontend.abort(None)
     elif body.rid:
@@ -333,13 +354,19 @@ async def flush_cache(frontend: Frontend, request: Request) -> Response:
 
 
 class CheckWeights(RequestModel):
+    """The body of `/weights_checker`. `RolloutRank.do_check_weights` describes its fields."""
+
     action: str = "checksum"
+    selector: Literal["all", "target", "draft"] = "all"
+    skip_tensor_list: list[str] = Field(default_factory=list, max_length=MAX_FIELDS)
+    names: list[str] | None = None
 
 
 async def check_weights(frontend: Frontend, request: Request) -> Response:
     """Handle `/weights_checker`. Checksums cover whole tensors, not shards, so `ranks` has a single entry."""
-    action = (await frontend.body(request, CheckWeights)).action
-    result = await frontend.control("check_weights", action=action.removeprefix("raw_"))
+    body = await _body(frontend, request, CheckWeights)
+    action = body.action
+    result = await frontend.control("check_weights", **body.model_dump() | {"action": action.removeprefix("raw_")})
     if "checksums" in result:
         parallelism = {"role": "target", "rank": 0}
         result["ranks"] = [{"parallelism_info": [parallelism], "checksums": result["checksums"]}]
@@ -348,6 +375,7 @@ async def check_weights(frontend: Frontend, request: Request) -> Response:
 
 async def post_process_weights(frontend: Frontend, request: Request) -> Response:
     """Handle `/post_process_weights` as a no-op: this server converts quantized weights as they arrive."""
+    await _body(frontend, request, RequestModel)
     return JSONReply({"success": True, "message": "weights are not quantized: nothing to process"})
 
 
@@ -359,6 +387,7 @@ async def unsupported_route(frontend: Frontend, request: Request) -> Response:
 ROUTES: tuple[Endpoint, ...] = (
     ("GET", "/health", health),
     ("GET", "/health_generate", health_generate),
+    ("GET", "/ready", ready),
     ("GET", "/server_info /get_server_info", server_info),
     ("GET", "/model_info /get_model_info", model_info),
     ("GET", "/parallelism_config", parallelism_config),
@@ -373,16 +402,16 @@ ROUTES: tuple[Endpoint, ...] = (
     command("/resume_memory_occupation", name="resume_memory", tags=(Tags, None)),
     command("/init_weights_update_group", InitGroup),
     command("/destroy_weights_update_group", group_name=(str, GROUP)),
-    command("/begin_weight_update", selector=(str, "all")),
-    command("/end_weight_update"),
+    command("/begin_weight_update", Selector),
+    command("/end_weight_update", abort=(bool, False), expected_lora_checksums=(dict[str, Checksums] | None, None)),
     command("/update_weights_from_distributed", Update, Bucket),
     command("/update_weights_from_tensor", Update, Payloads),
-    command("/update_weights_from_disk", Update, model_path=(str, Field(min_length=1)), any_version=(bool, True)),
+    command("/update_weights_from_disk", Update, model_path=(str, Field(min_length=1))),
     command(
         "/update_weight_version",
         name="set_weight_version",
         version=(Version, Field(alias="new_version")),
-        abort_all_requests=(bool, False),
+        abort_all_requests=(bool, True),
     ),
     ("POST", "/post_process_weights", post_process_weights),
     ("POST", "/weights_checker", check_weights),
@@ -390,7 +419,13 @@ ROUTES: tuple[Endpoint, ...] = (
     command("/gpu_contexts"),
     command("/start_profile", Profile),
     command("/stop_profile"),
-    command("/load_lora_adapter_from_tensors", NewAdapter, Payloads),
+    command(
+        "/load_lora_adapter_from_tensors",
+        NewAdapter,
+        Payloads,
+        load_format=(str | None, None),
+        expected_checksums=(Checksums | None, None),
+    ),
     command("/load_lora_adapter_from_distributed", NewAdapter, Bucket),
     command("/register_lora_adapter", NewAdapter),
     command("/unload_lora_adapter", AdapterName),

@@ -37,7 +37,8 @@ class EngineStatus:
     Attributes:
         reason: Why the cell rejects requests, or "" if it accepts them. A cell that is paused, asleep or being updated
             accepts and queues them.
-        weight_version: None while the weights are missing or partly written.
+        weight_version: The engine's number, whose label `LeaderClient.versions` has. It is None while the weights are
+            missing or partly written.
         outstanding_tokens: The total token budget of the requests in flight.
         generated_tokens, prompt_tokens: Totals since the start.
         adapter: The name of the loaded LoRA adapter.
@@ -80,6 +81,7 @@ class LeaderClient:
         self.tokenizer = rollout.engine.tokenizer
         self.fingerprint = rollout.fingerprint if rollout.spec.engine.true_on_policy else None
         self.cell = cell
+        self.versions = rollout.updates.labels
         self.expected_version = 0  # A cell with older weights is stale.
         self.stopping = False  # The cell takes no new requests.
         self._loop, self._rollout = loop, rollout

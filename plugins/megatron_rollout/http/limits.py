@@ -19,6 +19,8 @@ MAX_JSON_ITEMS = 1 << 22
 MAX_FIELDS = 1024
 #: A `rid` is copied for each sample.
 MAX_RID_LENGTH = 4096
+#: A weight version's label is repeated in every reply.
+MAX_LABEL_LENGTH = 256
 #: Stop strings are searched after every token.
 MAX_STOP_STRINGS, MAX_STOP_LENGTH = 4096, 1024
 #: The most messages, tools and so on in a chat, unless the context has more tokens than that.

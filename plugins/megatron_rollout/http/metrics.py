@@ -34,7 +34,9 @@ class _Scrape(NamedTuple):
 
     @property
     def version(self) -> int:
-        return -1 if self.status.weight_version is None else self.status.weight_version
+        """The weight version. If its label is no number, this is the engine's own count."""
+        shown = self.frontend.client.versions.number_or_label(self.status.weight_version)
+        return shown if isinstance(shown, int) else self.status.weight_version or -1
 
     @property
     def queued(self) -> int:

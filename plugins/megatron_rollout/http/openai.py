@@ -45,6 +45,7 @@ from megatron_rollout.http.sglang import (
     RoutingReplayFields,
     check_experts,
     lazy_meta_info,
+    routed_experts_field,
     sampler_outputs,
 )
 from megatron_rollout.http.structured import Constraint, ResponseFormat, StructuredOutputs
@@ -70,6 +71,8 @@ class _Body(SamplingFields, CacheFields):
 
     `return_token_ids=false` omits the token ids and logprobs that we add to replies for RL.
     """
+
+    asks_for_output = True
 
     model: str | None = None
     stream: bool = False
@@ -319,14 +322,14 @@ async def _answer(
     def whole() -> dict[str, Any]:
         choices = Rows(_choice(frontend, body, sample, readers[sample.index]) for sample in samples)
         versions = _versions(frontend, samples[-1])
-        return {**head, "choices": choices, "usage": _usage(samples, body.n), **versions}
+        return {**head, "choices": choices, "usage": _usage(samples, body.n), **versions, **_sglext(body, samples)}
 
     def chunk(sample: Sample) -> dict[str, Any]:
         return {**head, "choices": [_choice(frontend, body, sample, readers[sample.index])]}
 
     def last_chunk() -> list[dict[str, Any]]:
-        includes_usage = body.stream_options.include_usage
-        return [{**head, "choices": [], "usage": _usage(samples, body.n)}] if includes_usage else []
+        usage = {"usage": _usage(samples, body.n)} if body.stream_options.include_usage else {}
+        return [{**head, "choices": [], **fields} for fields in (_sglext(body, samples), usage) if fields]
 
     if body.stream:
         return await frontend.stream(request, call_id, samples, chunk, last_chunk)
@@ -379,8 +382,10 @@ def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReade
     if body.return_token_ids:
         choice["generation_token_ids"] = sample.ids[sample.sent_tokens :]
         choice["generation_log_probs"] = sample.logprobs[sample.sent_tokens :]
-        if "return_token_ids" in body.model_fields_set:  # SGLang's name for them.
+        if "return_token_ids" in body.model_fields_set:  # These are vLLM's and SGLang's names for them.
             choice["token_ids"] = choice["generation_token_ids"]
+            if isinstance(body, ChatRequest):
+                choice["response_token_ids"] = choice["generation_token_ids"]
     if sample.output is not None:
         called = reader is not None and reader.calls and sample.output.finish_reason == "stop"
         choice["finish_reason"] = "tool_calls" if called else sample.output.finish_reason
@@ -452,7 +457,16 @@ def _usage(samples: list[Sample], n: int) -> dict[str, Any]:
 
 def _versions(frontend: Frontend, sample: Sample) -> dict[str, Any]:
     """Return a reply's weight version fields: the sample's latest version, and which version generated which tokens."""
-    spans = () if sample.output is None else sample.output.weight_versions
-    versions = {"weight_version": frontend.version_of(sample), "weight_versions": spans}
+    shown = frontend.client.versions.number_or_label
+    spans = [(start, shown(version)) for start, version in (sample.output.weight_versions if sample.output else ())]
+    versions = {"weight_version": shown(frontend.version_of(sample)), "weight_versions": spans}
     oldest = None if sample.output is None else sample.output.cache_version
-    return versions if oldest is None else versions | {"cache_weight_version": oldest}
+    return versions if oldest is None else versions | {"cache_weight_version": shown(oldest)}
+
+
+def _sglext(body: Body, samples: list[Sample]) -> dict[str, Any]:
+    """Return the field in which SGLang sends the first choice's routed experts, unless the chat asks for `meta_info`."""
+    if not isinstance(body, ChatRequest) or not body.return_routed_experts or body.return_meta_info:
+        return {}
+    output = samples[0].output
+    return {} if output is None or output.routed_experts is None else {"sglext": routed_experts_field(output, body)}

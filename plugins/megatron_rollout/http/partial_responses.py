@@ -15,7 +15,6 @@ from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.encoding import Base64, packed
 from megatron_rollout.http.logprobs import lazy_top_p_fields
 from megatron_rollout.http.protocol import RequestModel
-from megatron_rollout.http.sglang import version_name
 from megatron_rollout.types import TokenDelta
 
 
@@ -36,16 +35,19 @@ async def partial_responses(frontend: Frontend, request: Request) -> Response:
     """
     body = await frontend.body(request, PartialResponsesRequest)
     partials = await frontend.control("partial_responses", timeout_s=frontend.ping_timeout_s, known=body.known)
-    return await frontend.reply({delta.request_id: _entry(arrival, start, delta) for arrival, start, delta in partials})
+    entries = {delta.request_id: _entry(frontend, arrival, start, delta) for arrival, start, delta in partials}
+    return await frontend.reply(entries)
 
 
-def _entry(arrival: int, start: int, delta: TokenDelta) -> dict[str, Any]:
+def _entry(frontend: Frontend, arrival: int, start: int, delta: TokenDelta) -> dict[str, Any]:
     entry = {
         "arrival": arrival,
         "start": start,
         "output_ids": Base64(packed("i", delta.output_ids)),
         # As in `/generate`, the logprobs of a request that returns its nuclei are renormalized over them.
         "logprobs": Base64(packed("d", delta.nucleus_logprobs or delta.logprobs)),
-        "weight_version": version_name(delta.weight_versions[-1][1] if delta.weight_versions else None),
+        "weight_version": frontend.client.versions.label(
+            delta.weight_versions[-1][1] if delta.weight_versions else None
+        ),
     }
     return entry | lazy_top_p_fields(list(delta.nucleus)) if delta.nucleus else entry

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
 import json
 import math
 from collections.abc import AsyncGenerator, Iterator
-from functools import cached_property
 from typing import Annotated, Any, ClassVar, Self
 
 import orjson
@@ -27,6 +27,7 @@ from starlette.responses import Response
 
 from megatron_rollout.http.encoding import Pacer, TimedStream, json_pieces
 from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
+from megatron_rollout.http.ignored_fields import CHANGE_OUTPUT
 from megatron_rollout.http.limits import MAX_FIELDS, MAX_RID_LENGTH, MAX_STOP_LENGTH, MAX_STOP_STRINGS, check_json_size
 from megatron_rollout.http.long_json import parse_in_pieces
 from megatron_rollout.logit_bias import LogitBias
@@ -37,16 +38,6 @@ SEND_TIMEOUT_S = 120.0
 _LONG_BODY_BYTES = 1 << 20
 #: The most invalid fields that one error describes.
 _FINDINGS = 5
-#: Fields that change the output. Where an endpoint does not implement one, or a `return_*` field, it is rejected.
-_NOT_SUPPORTED = {
-    "allowed_token_ids", "bad_words", "use_beam_search", "beam_width", "stop_regex", "suffix", "truncate_prompt_tokens",
-    "custom_params", "custom_logit_processor", "logits_processors", "structural_tag", "structured_outputs",
-    "guided_choice", "response_format", "watermark", "chat_template", "echo", "audio", "web_search_options",
-    "prompt_embeds", "token_ids_logprob_rows", "token_indices_to_pool", "functions", "function_call", "input_embeds",
-    "image_data", "video_data", "audio_data", "session_params", "token_ids_logprob", "token_ids_logprob_positions",
-    "top_logprobs_num", "prompt_logprobs", "sampling_logprobs_mode", "positional_embed_overrides", "lora_id",
-    "multi_item_delimiter_indices",
-}  # fmt: skip
 
 
 def json_logprob(logprob: float | None) -> float | None:
@@ -120,11 +111,11 @@ def _stop_at_first_invalid_item(schema: Any) -> None:
 class RequestModel(BaseModel):
     """The base class of the JSON objects in requests. A null value selects the field's default.
 
-    Unknown fields are ignored, because routers and clients add their own, unless they ask for something unsupported.
+    Unknown fields are dropped. `ignored_fields` says which of them a route refuses.
     """
 
     model_config = ConfigDict(strict=True, extra="ignore", protected_namespaces=())
-    #: Set this on a model that declares every supported output field, so that it rejects the unsupported ones.
+    #: Set this on an OpenAI model that declares every supported output field, so that it rejects the unsupported ones.
     asks_for_output: ClassVar[bool] = False
 
     @classmethod
@@ -141,9 +132,20 @@ class RequestModel(BaseModel):
             raise ValueError(f"it {_too_many_fields(data)}")
         present = {name: value for name, value in data.items() if value is not None}
         for name in sorted(present.keys() - cls.model_fields.keys()) if cls.asks_for_output else ():
-            if (name in _NOT_SUPPORTED or name.startswith("return_")) and (value := present.pop(name)):
+            if (name in CHANGE_OUTPUT or name.startswith("return_")) and (value := present.pop(name)):
                 raise ValueError(f"{name} is not supported by the Megatron engine (got {short_repr(value)})")
         return present
+
+
+@functools.cache
+def field_names(*models: type[RequestModel]) -> frozenset[str]:
+    """Return every name under which a request can set a field of these models."""
+    names: set[Any] = set()
+    for model in models:
+        for name, field in model.model_fields.items():
+            alias = field.validation_alias or name
+            names.update(alias.choices if isinstance(alias, AliasChoices) else [alias])
+    return frozenset(names)
 
 
 def parse[M: RequestModel](model: type[M], data: Any, where: str = "") -> M:
@@ -206,8 +208,6 @@ Integers = Annotated[list[int], BeforeValidator(_one_or_many)]
 class SamplingFields(RequestModel):
     """The sampling fields of both APIs. `skip_special_tokens` and `no_stop_trim` affect only the text."""
 
-    asks_for_output = True
-
     n: int = Field(1, ge=1)
     temperature: float = 1.0
     top_p: float = 1.0
@@ -234,7 +234,7 @@ class SamplingFields(RequestModel):
         self.no_stop_trim |= self.include_stop_str_in_output  # These are SGLang's and vLLM's names.
         return self
 
-    @cached_property
+    @functools.cached_property
     def biases(self) -> LogitBias:
         """`logit_bias` for the engine, which all prompts with these fields share."""
         return LogitBias(self.logit_bias.items())
@@ -248,14 +248,23 @@ class SamplingFields(RequestModel):
         return self.top_k > 0 and self.top_p < 1 and not self.min_p
 
 
+def _strings_only(value: Any) -> Any:
+    if not all(isinstance(item, str | None) for item in (value if isinstance(value, list) else [value])):
+        raise ValueError("must be a string, or a list with one per prompt")
+    return value
+
+
+_Salts = Annotated[Any, AfterValidator(_strings_only)]
+
+
 class CacheFields(RequestModel):
     """The fields that keep requests from sharing the prefix cache.
 
     Each has one value for all prompts of a call, or a list with one per prompt.
     """
 
-    cache_salt: Any = None
-    extra_key: Any = None
+    cache_salt: _Salts = None
+    extra_key: _Salts = None
 
     def salts(self, prompts: int) -> list[str]:
         """Return each prompt's `GenerationRequest.cache_salt`, which is short whatever the client has sent."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -15,9 +15,18 @@ from megatron_rollout.http.call_size import CallSize
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.encoding import Base64, Rows, sliced
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
+from megatron_rollout.http.ignored_fields import refuse_other_fields
 from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import LogprobFields, SamplerFields, logprob_counts, logprob_fields, prompt_scoring
-from megatron_rollout.http.protocol import CacheFields, RequestIds, RequestModel, SamplingFields, ThinkingBudget, parse
+from megatron_rollout.http.protocol import (
+    CacheFields,
+    RequestIds,
+    RequestModel,
+    SamplingFields,
+    ThinkingBudget,
+    field_names,
+    parse,
+)
 from megatron_rollout.http.structured import Constraint
 from megatron_rollout.http.tokenization import Prompt, in_turns, split_prompts
 from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput, PromptImage
@@ -34,20 +43,12 @@ _LIST_DEPTH = {"token_ids_logprob": 1, "token_ids_logprob_positions": 2}
 class CustomParams(RequestModel):
     """`sampling_params.custom_params`, by which slime asks for each token's nucleus and its logprobs."""
 
-    model_config = ConfigDict(extra="forbid")
-    asks_for_output = True
-
     return_top_p_token_ids: bool | None = None
     return_top_p_log_probs: bool = False
 
 
 class SGLangSampling(SamplingFields):
-    """`sampling_params`. Unknown names are rejected, because a typo would silently change the sampling.
-
-    `spaces_between_special_tokens` has no effect with fast tokenizers.
-    """
-
-    model_config = ConfigDict(extra="forbid")
+    """`sampling_params`. `spaces_between_special_tokens` has no effect with fast tokenizers."""
 
     max_new_tokens: int = Field(128, ge=0)
     seed: int | None = Field(None, alias="sampling_seed")
@@ -70,8 +71,6 @@ class RoutingReplayFields(RequestModel):
 class PromptFields(RoutingReplayFields, LogprobFields):
     """The fields that apply to one prompt. In a batch, each has one value for all prompts or a list of values."""
 
-    asks_for_output = True
-
     sampling_params: SGLangSampling = Field(default_factory=lambda: SGLangSampling.model_validate({}))
     return_prompt_token_ids: bool = False
     require_reasoning: bool = False
@@ -86,6 +85,8 @@ class GenerateRequest(CacheFields):
     input_ids: Any = None
     stream: bool = False
     lora_path: Any = None
+    image_data: Any = None
+    mm_processor_kwargs: Any = None
 
 
 class _Prompt(NamedTuple):
@@ -106,6 +107,7 @@ async def _read_prompts(
     size, samples = CallSize(frontend.max_call_bytes), 0
     loaded_prompts = []
     async for i, (params, asked) in in_turns(enumerate(_per_prompt(body, prompt_names))):
+        _refuse_other_params(params or {})
         _check_placement(body, asked.sampling_params)
         if (n := asked.sampling_params.n) > (limit := frontend.max_samples_per_call):
             raise bad_field("sampling_params.n", f"{n} is more than the {limit} samples of one call")
@@ -126,6 +128,7 @@ async def _read_prompts(
 async def generate(frontend: Frontend, request: Request) -> Response:
     """Handle `/generate`. The response is a list for a batch or for n > 1, and a single object otherwise."""
     body = await frontend.json(request)
+    refuse_other_fields(body, field_names(GenerateRequest, PromptFields).union(_MISPLACED), "/generate")
     call = parse(GenerateRequest, body)
     param, prompts, listed = await _prompts(call)
     if len(prompts) > (limit := frontend.max_samples_per_call):
@@ -227,6 +230,13 @@ def _generate_outputs(frontend: Frontend, asked: PromptFields) -> dict[str, Any]
     return outputs
 
 
+def _refuse_other_params(params: dict[str, Any]) -> None:
+    """Raise RequestError 400 for an unknown sampling parameter, because a typo would silently change the sampling."""
+    refuse_other_fields(params, field_names(SGLangSampling), "", "sampling_params.")
+    if custom := params.get("custom_params"):
+        refuse_other_fields(custom, field_names(CustomParams), "", "sampling_params.custom_params.")
+
+
 def _check_placement(fields: dict[str, Any], params: SGLangSampling) -> None:
     """Raise RequestError 400 if a sampling parameter was put outside `sampling_params`, where it would be ignored.
 
@@ -314,6 +324,7 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
     dense layers. `indexer_topk` has the same layout, but always starts at position 0.
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
+    version_name = frontend.client.versions.label
     cached = 0 if output is None else output.cached_tokens
     meta: dict[str, Any] = {
         "id": sample.request.request_id,
@@ -342,8 +353,7 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
     if output.cache_version is not None:
         meta["cache_weight_version"] = version_name(output.cache_version)
     if output.routed_experts is not None and _wants_record(asked.return_routed_experts, output):
-        row = len(output.routed_experts) // max(1, len(prompt_ids) + len(output.output_ids) - 1)
-        meta["routed_experts"] = Base64(sliced(output.routed_experts, asked.routed_experts_start_len * row))
+        meta |= routed_experts_field(output, asked)
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len
     if output.indexer_topk is not None and _wants_record(asked.return_indexer_topk, output):
@@ -352,6 +362,13 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
     if output.drafts.steps:
         meta |= _speculation_fields(output.drafts, len(sample.ids))
     return meta | logprobs
+
+
+def routed_experts_field(output: GenerationOutput, asked: RoutingReplayFields) -> dict[str, Base64]:
+    """Return the field with a sample's routed experts from `routed_experts_start_len` on."""
+    experts = output.routed_experts or b""
+    row = len(experts) // max(1, len(output.prompt_ids) + len(output.output_ids) - 1)
+    return {"routed_experts": Base64(sliced(experts, asked.routed_experts_start_len * row))}
 
 
 def _speculation_fields(drafts: DraftCounts, tokens: int) -> dict[str, float]:
@@ -374,11 +391,6 @@ def check_experts(frontend: Frontend, asked: RoutingReplayFields, prompt_length:
         raise bad_field("return_indexer_topk", "this server does not record them; use --use-rollout-indexer-replay")
     if records_experts and not 0 <= start <= prompt_length:
         raise bad_field("routed_experts_start_len", f"{start} is outside the prompt of {prompt_length} tokens")
-
-
-def version_name(version: int | None) -> str:
-    """Format a weight version as SGLang's string."""
-    return "default" if version is None else str(version)
 
 
 def _finish_reason(output: GenerationOutput) -> dict[str, Any]:

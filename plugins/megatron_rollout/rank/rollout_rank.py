@@ -35,6 +35,7 @@ from megatron_rollout.refit.peer_copy import PeerCopy
 from megatron_rollout.refit.sglang_updates import SGLangUpdates
 from megatron_rollout.refit.tensors import HFLoader, ModelPart
 from megatron_rollout.refit.transports import RefitMember
+from megatron_rollout.refit.weight_check import WeightCheck
 from megatron_rollout.runtime.device import device, gpu_contexts, on_gpu, release_cached_memory
 from megatron_rollout.types import GenerationRequest, PromptScoring, RolloutSpec, SamplingParams, TokenDelta
 
@@ -42,7 +43,7 @@ from megatron_rollout.types import GenerationRequest, PromptScoring, RolloutSpec
 _PARTS = frozenset({"weights", "kv_cache"})
 
 
-class RolloutRank(SGLangUpdates, PeerCopy):
+class RolloutRank(SGLangUpdates, WeightCheck, PeerCopy):
     """The model and engine of one rank. The cell's process groups must already exist.
 
     Args:
@@ -222,7 +223,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self.engine.check(request := GenerationRequest("reference", tuple(input_ids), sampling))
         try:
             logprobs = self.engine.reference_scores(request)["prompt_logprobs"][start:]
-            return {"logprobs": logprobs, "weight_version": str(self.engine.version)}
+            return {"logprobs": logprobs, "weight_version": self.updates.label}
         except torch.OutOfMemoryError as error:
             raise RuntimeError(f"the device has too little free memory to score {len(input_ids)} tokens") from error
 

@@ -11,13 +11,18 @@ from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.model.weights import ModelPart, whole_tensors
 
 
-def tensor_checksum(tensor: torch.Tensor) -> str:
-    """Return the first 16 hex digits of the SHA-256 of the tensor's dtype, shape and bytes."""
+def sha256_of(tensor: torch.Tensor, prefix: bytes = b"") -> str:
+    """Return the SHA-256 of `prefix` and the tensor's bytes, in hex digits."""
     flat = tensor.detach().contiguous().cpu()
-    digest = hashlib.sha256(f"{flat.dtype}{tuple(flat.shape)}".encode())
+    digest = hashlib.sha256(prefix)
     # Avoids numpy, which would make the tensor's storage permanently non-resizable.
     digest.update((ctypes.c_char * flat.nbytes).from_address(flat.data_ptr()) if flat.nbytes else b"")
-    return digest.hexdigest()[:16]
+    return digest.hexdigest()
+
+
+def tensor_checksum(tensor: torch.Tensor) -> str:
+    """Return the first 16 hex digits of the SHA-256 of the tensor's dtype, shape and bytes."""
+    return sha256_of(tensor, f"{tensor.dtype}{tuple(tensor.shape)}".encode())[:16]
 
 
 def hf_checksums(part: ModelPart, dtype: torch.dtype | None = None) -> dict[str, str]:

@@ -4,7 +4,9 @@
 
 Nothing is written until all ranks have prepared, so an earlier failure leaves the old weights serving. After the first
 write, a failure leaves the server suspended and stale until a later update succeeds. The version changes only while the
-engine is suspended, and never decreases. A server that was already asleep stays asleep.
+engine is suspended. A server that was already asleep stays asleep.
+
+Our own driver's versions are integers, which must not decrease. Those of SGLang's routes are labels, which are strings.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from megatron_rollout.distributed.parallel import together
 from megatron_rollout.engine.cache.memory import WeightMemory
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.tensors import listed
+from megatron_rollout.refit.version_labels import VersionLabels
 from megatron_rollout.runtime.fault_injection import fault_point
 from megatron_rollout.types import check_version
 
@@ -106,12 +109,20 @@ class WeightUpdates:
         self.missing: set[str] | None = None
         #: Whether the open update will be closed by `end`.
         self.has_end = False
-        self._version: int | None = None
+        self.labels = VersionLabels()
+        #: The label that the open update will serve.
+        self._version: str | None = None
         self._invalid = False
+        self._is_abandoned = False  # The current call has abandoned the update.
         #: The `time.monotonic()` until which requests wait for new weights. None unless an update is open or has
         #: failed.
         self._due: float | None = None
         self._lock = threading.Lock()
+
+    @property
+    def label(self) -> str:
+        """The label of the current weight version."""
+        return self.labels.label(self._engine.version)
 
     @property
     def lacking(self) -> str:
@@ -139,12 +150,12 @@ class WeightUpdates:
     def call(self) -> Iterator[None]:
         """Enclose one call of a weight update. If the call raises and leaves the weights incomplete, the update fails."""
         self._set_due(math.inf)
-        failed = True
+        failed, self._is_abandoned = True, False
         try:
             yield
             failed = False
         finally:
-            if failed and (self._lacking or self._adapter_lacking):
+            if (failed or self._is_abandoned) and (self._lacking or self._adapter_lacking):
                 self._set_due(-math.inf)
             else:
                 self._set_due(None if self.missing is None else time.monotonic() + _NEXT_CALL_S)
@@ -158,13 +169,15 @@ class WeightUpdates:
             return ""
         return f", without {len(missing)} of {len(self._expected)} tensors: {listed(missing)}"
 
-    def refit(self, version: int, prepare: Callable[[], None], move: Callable[[], None]) -> None:
+    def refit(self, version: int | str, prepare: Callable[[], None], move: Callable[[], None]) -> None:
         """Run a whole weight update: `prepare` validates without writing, and `move` writes. Collective over the cell.
 
-        Raises ValueError for an older version, the error of either callback, or OtherRankFailed.
+        Raises ValueError for an older integer version, the error of either callback, or OtherRankFailed.
         """
         with self.call():
-            self.begin(version)
+            if not isinstance(version, str):
+                check_version(version, self._engine.version)
+            self.begin()
             try:
                 with together(self._group):
                     prepare()
@@ -174,15 +187,10 @@ class WeightUpdates:
             with self.writing(f"the refit to version {version} is not complete"):
                 move()
                 fault_point("refit_moved")
-            self.complete(version)
+            self.complete(str(version))
 
-    def begin(self, version: int | None = None) -> None:
-        """Suspend the engine for a weight update.
-
-        Raises ValueError if `version` is older than the current one, or if the weights' memory is released.
-        """
-        if version is not None:
-            check_version(version, self._engine.version)
+    def begin(self) -> None:
+        """Suspend the engine for a weight update. Raises ValueError if the weights' memory is released."""
         self.check_memory()
         if not self._engine.suspended:
             self._engine.suspend(keep_memory=True, in_place=self.in_place)
@@ -269,7 +277,7 @@ class WeightUpdates:
         if not self.lacking:
             self._resume()
 
-    def complete(self, version: int | None = None) -> None:
+    def complete(self, version: str | None = None) -> None:
         """Complete a weight update: refresh the caches, set the weight `version` (default: unchanged) and resume."""
         # Writes outside autograd do not advance the tensors' version counters.
         increment_version([*self._model.parameters(), *self._model.buffers()])
@@ -280,20 +288,21 @@ class WeightUpdates:
             self._drop_prefix_cache()
         self._cached_adapter = self._adapter.name
         fault_point("refit_stamp")
-        self._stamp(self._engine.version if version is None else version)
+        self._stamp(self.label if version is None else version)
         self._lacking, self.missing, self.has_end = "", None, False
         self._adapter_lacking = ""
         self._invalid = False
         fault_point("refit_resume")
         self._resume()
 
-    def _stamp(self, version: int) -> None:
+    def _stamp(self, version: str) -> None:
         """Set the weight version, and drop the prefix cache if it is more than `prefix_cache_versions` updates old.
 
-        Updates that do not change the version count too.
+        Updates that do not change the version count too. A lower version belongs to another run, and so does the cache.
         """
-        self._engine.set_version(version)
-        if 0 < self._engine.config.prefix_cache_versions < max(self._updates_kept, self._engine.cache_age):
+        goes_back = self.labels.goes_back(version, self._engine.version)
+        self._engine.set_version(self.labels.assign(version, self._engine.version))
+        if goes_back or 0 < self._engine.config.prefix_cache_versions < max(self._updates_kept, self._engine.cache_age):
             self._drop_prefix_cache()
 
     def _drop_prefix_cache(self) -> None:
@@ -310,7 +319,7 @@ class WeightUpdates:
             self._engine.resume()
             self._suspended_here = False
 
-    def start(self, version: int | None = None, *, has_end: bool = True) -> None:
+    def start(self, version: str | None = None, *, has_end: bool = True) -> None:
         """Open a weight update that spans several calls. Any open update is abandoned, since its trainer may have died."""
         self.missing, self.has_end, self._version = set(self._expected), has_end, version
         self._adapter_arrived = False
@@ -327,17 +336,17 @@ class WeightUpdates:
         if self._due is not None:
             self._set_due(time.monotonic() + _NEXT_CALL_S)
 
-    def is_complete(self, version: int | None) -> bool:
+    def is_complete(self, version: str | None) -> bool:
         """Return whether the weights are those of `version` and no update is open."""
-        return self.missing is None and not self.lacking and version == self._engine.version
+        return self.missing is None and not self.lacking and version == self.label
 
-    def awaits(self, name: str, version: int | None) -> bool:
+    def awaits(self, name: str, version: str | None) -> bool:
         """Return whether the update to which a call with `version` belongs has yet to bring the tensor `name`."""
         if self.missing is not None and (self.has_end or version in (None, self._version)):
             return name in self.missing
         return self._invalid or (version is not None and not self.is_complete(version))
 
-    def arrived(self, names: Iterable[str], version: int | None) -> None:
+    def arrived(self, names: Iterable[str], version: str | None) -> None:
         """Record that these tensors were written, and complete the weight update if no more are expected."""
         if self.missing is None and version is None and not self._invalid:
             self.complete()
@@ -367,9 +376,17 @@ class WeightUpdates:
             raise ValueError("the weight update ended without its adapter; send it again")
         self.complete(self._version)
 
-    def set_version(self, version: int) -> None:
-        """Set the version of the open update, or else of the current weights. Raises ValueError for an older one."""
-        check_version(version, self._engine.version)
+    def abandon(self) -> None:
+        """Close the open update without serving it. If it has written anything, nothing is served until the next one."""
+        self.has_end, self._is_abandoned = False, True
+        if self._lacking:
+            self.invalidate("a weight update was abandoned")
+        elif not self._adapter_lacking:
+            self.missing = None
+            self._resume()
+
+    def set_version(self, version: str) -> None:
+        """Set the version of the open update, or else of the current weights."""
         if self.missing is None:
             self._stamp(version)
         else:

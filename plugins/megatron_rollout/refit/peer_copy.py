@@ -25,7 +25,7 @@ class PeerCopy:
     cell_group: Any
     cell_rank: int
 
-    def do_offer_weights(self) -> dict[str, int]:
+    def do_offer_weights(self) -> dict[str, Any]:
         """Return the sending server's half of the plan for a weight copy: its version and layout.
 
         Raises ValueError if a copy would not reproduce this server's policy.
@@ -36,7 +36,8 @@ class PeerCopy:
         quantized = any(tensor.itemsize == 1 for tensor in self.model.parameters())
         if quantized or self.adapter.name or hasattr(self.vision, "config"):
             raise ValueError("FP8 weights, LoRA adapters and vision encoders are not copied between servers")
-        return {"version": self.engine.version, "stages": self.spec.pp, "source_ranks": self.cell_group.size()}
+        layout = {"stages": self.spec.pp, "source_ranks": self.cell_group.size()}
+        return {"version": self.engine.version, "label": self.updates.label, **layout}
 
     def do_expect_weights(self, host: str, timeout_s: float) -> dict[str, Any]:
         """Start a rendezvous store on `host` for a weight copy, and return the receiving server's half of the plan."""
@@ -59,7 +60,7 @@ class PeerCopy:
         """Receive another server's weights and version. After a partial copy, nothing is served until the next update."""
         try:
             with self._copying(plan, plan["source_ranks"] + self.cell_rank, address, destination=self) as member:
-                self.updates.refit(plan["version"], lambda: member.prepare(plan["version"]), member.move)
+                self.updates.refit(plan["label"], lambda: member.prepare(plan["version"]), member.move)
         except Exception:
             vars(self).pop("_copy_store", None)  # Closing the store unblocks a sender that waits in NCCL.
             raise

@@ -18,20 +18,19 @@ import torch.distributed as dist
 
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout, in_thread
 from megatron_rollout.distributed.parallel import from_all_ranks, together
-from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.refit.buckets import unflatten
-from megatron_rollout.refit.checksums import hf_checksums
+from megatron_rollout.refit.checksums import sha256_of
 from megatron_rollout.refit.lora import Adapter, adapter_pairs, adapter_scale, require_finite
 from megatron_rollout.refit.order import WeightUpdates, any_rank, update_call
 from megatron_rollout.refit.payload import dtype_of, is_flattened, named_tensors
+from megatron_rollout.refit.streamed_adapter import StreamedAdapter, require_checksums
 from megatron_rollout.refit.tensors import (
     BadWeights,
     Entry,
     HFLoader,
     Named,
     dequantize_all,
-    listed,
     split_incomplete,
 )
 from megatron_rollout.refit.tied_head import TiedHead
@@ -53,7 +52,7 @@ Receive = Callable[[], list[Named]]
 class SGLangUpdates:
     """The `RolloutRank` commands behind SGLang's weight update and LoRA routes.
 
-    An update's `load_format` is None or "flattened_bucket".
+    An update's `load_format` is None or "flattened_bucket", and its `weight_version` is any label.
     """
 
     model: torch.nn.Module
@@ -76,10 +75,7 @@ class SGLangUpdates:
         self._incomplete: list[Named] = []
         self._tied_head = TiedHead()
         self._bad_format = ""  # Why the open update's quantization was rejected.
-        self._snapshot: dict[str, str] | None = None
-        #: The registered adapter's name and config, and its matrices in the open update.
-        self._registered: tuple[str, Mapping[str, Any]] = "", {}
-        self._matrices: list[Named] = []
+        self._streamed = StreamedAdapter()
         # Whether a bucket of the open update has failed. An adapter has no list of its matrices, so it may then be
         # incomplete.
         self._has_lost_a_bucket = False
@@ -127,42 +123,59 @@ class SGLangUpdates:
             raise ValueError(f"group {group_name!r} was not joined; the joined groups are {sorted(self._joined)}")
 
     @update_call
-    def do_begin_weight_update(self, selector: str = "all") -> None:
+    def do_begin_weight_update(self) -> None:
         """Begin a weight update that spans several calls. Any open update is abandoned, as its trainer may have died."""
-        if selector not in ("all", "target"):
-            raise ValueError(
-                f"selector must be 'all' or 'target' (the MTP head is updated with the target), got {selector!r}"
-            )
         self.updates.begin()
         self.updates.start()
         self._tied_head = TiedHead()
-        self._incomplete, self._matrices, self._bad_format = [], [], ""
+        self._incomplete, self._streamed.matrices, self._bad_format = [], [], ""
         self._has_lost_a_bucket = False
 
     @update_call
-    def do_end_weight_update(self) -> None:
+    def do_end_weight_update(
+        self, abort: bool = False, expected_lora_checksums: Mapping[str, Mapping[str, str]] | None = None
+    ) -> None:
         """Finish the weight update and serve the new weights.
 
+        Args:
+            abort: Abandon the update instead, and discard the matrices of its adapter.
+            expected_lora_checksums: The SHA-256 of each matrix that the update has carried, by adapter and name.
+
         Raises:
-            ValueError: Tensors are missing. The message names them, and the cell does not serve.
+            ValueError: Tensors are missing, or the adapter is not as expected. The message names them. If the update has
+                written anything, the cell does not serve.
         """
+        if abort:
+            self._abandon()
+            return
         with together(self.cell_group):
             if self.updates.has_end and self._bad_format:
                 raise BadWeights(self._bad_format)
-            if self.updates.has_end and self._has_lost_a_bucket and self._registered[0]:
+            if self.updates.has_end and self._has_lost_a_bucket and self._streamed.name:
                 raise ValueError(
                     "a bucket of this weight update has failed, so its adapter may be incomplete; begin a new update"
                 )
             if self.updates.missing == set():
                 dequantize_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.
-        matrices, self._matrices = self._matrices, []
-        if any_rank(self.cell_group, bool(matrices)):
-            self._load_adapter(*self._registered, lambda: matrices)
+        streamed = self._streamed
+        try:
+            if names := streamed.verify(expected_lora_checksums, self.cell_group):
+                self._load_adapter(streamed.name, streamed.config, lambda: streamed.matrices)
+        except Exception:
+            self._abandon()  # Another end call must not serve what was refused.
+            raise
+        streamed.matrices = []
         self.updates.end()
+        streamed.served = names or streamed.served
 
-    def do_set_weight_version(self, version: int) -> None:
+    def _abandon(self) -> None:
+        self._incomplete, self._streamed.matrices = [], []
+        if self.updates.missing is not None:
+            self.updates.abandon()
+
+    def do_set_weight_version(self, version: int | str) -> None:
         """Set the weight version that the open update will serve or, if none is open, that of the current weights."""
-        self.updates.set_version(version)
+        self.updates.set_version(str(version))
 
     def do_update_weights_from_distributed(
         self,
@@ -171,7 +184,7 @@ class SGLangUpdates:
         shapes: Sequence[Sequence[int]],
         group_name: str,
         load_format: str | None = None,
-        weight_version: int | None = None,
+        weight_version: int | str | None = None,
     ) -> None:
         """Receive broadcast tensors and keep this rank's slices. Raises ValueError if the group is not formed.
 
@@ -183,7 +196,7 @@ class SGLangUpdates:
         self,
         serialized_named_tensors: Sequence[bytes],
         load_format: str | None = None,
-        weight_version: int | None = None,
+        weight_version: int | str | None = None,
     ) -> None:
         """Load weights from one serialized payload per rank (see `payload.py`)."""
         self._update(self._payload(serialized_named_tensors, load_format), weight_version)
@@ -192,21 +205,17 @@ class SGLangUpdates:
         self,
         model_path: str,
         load_format: str | None = None,
-        weight_version: int | None = None,
-        *,
-        any_version: bool = False,
+        weight_version: int | str | None = None,
     ) -> None:
         """Load all weights from a Hugging Face checkpoint directory.
 
-        Every rank reads its own slices of the same version. With `any_version`, `weight_version` may be older than the
-        current version, as it is after a new run has begun.
+        Every rank reads its own slices of the same version.
 
         Raises:
             ValueError: The directory is unreadable or does not match the model. No weight has changed.
         """
         if load_format not in (None, "auto", "safetensors"):
             raise ValueError(f"load_format {load_format!r} is not supported from a directory; use 'safetensors'")
-        version = self.engine.version if weight_version is None else weight_version
         with together(self.cell_group):
             try:
                 reader = open_version(Path(model_path))
@@ -223,11 +232,7 @@ class SGLangUpdates:
             self.loader.load_files(self.loader.names_in(reader), reader)
             self.vision.load_files(reader)
 
-        goes_back = any_version and version < self.engine.version
-        self.updates.refit(self.engine.version if goes_back else version, check, load)
-        if goes_back:  # No step has run since the write.
-            self.engine.drop_prefix_cache()
-            self.engine.set_version(version)
+        self.updates.refit(self.updates.label if weight_version is None else str(weight_version), check, load)
 
     def _broadcast(
         self,
@@ -275,7 +280,7 @@ class SGLangUpdates:
         )
 
     @contextlib.contextmanager
-    def _received(self, receive: Receive, version: int | None = None) -> Iterator[list[Named]]:
+    def _received(self, receive: Receive) -> Iterator[list[Named]]:
         """Receive the tensors of one update call, and yield them for validation.
 
         An error on any rank leaves the weights unchanged.
@@ -284,7 +289,7 @@ class SGLangUpdates:
             with together(self.cell_group):
                 fault_point("refit")
                 tensors = receive()  # Receive first, because the trainer blocks until every rank has.
-                self.updates.begin(version)
+                self.updates.begin()
                 yield tensors
         except Exception:
             if self.updates.missing is None:
@@ -294,9 +299,10 @@ class SGLangUpdates:
             raise
 
     @update_call
-    def _update(self, receive: Receive, version: int | None) -> None:
+    def _update(self, receive: Receive, weight_version: int | str | None) -> None:
         """Receive, validate and write one bucket, and complete the update if it was the last."""
-        with self._received(receive, version) as tensors:
+        version = None if weight_version is None else str(weight_version)
+        with self._received(receive) as tensors:
             tensors = self.loader.as_expected(self._dequantize(self._without_matrices(tensors)))
             self.loader.check([(name, tensor.shape) for name, tensor in tensors])
             self.vision.check_weights((name, tensor.shape) for name, tensor in tensors)
@@ -334,10 +340,22 @@ class SGLangUpdates:
         self._load_adapter(lora_name, config_dict, self._broadcast(**bucket))
 
     def do_load_lora_adapter_from_tensors(
-        self, lora_name: str, config_dict: Mapping[str, Any], serialized_named_tensors: Sequence[bytes]
+        self,
+        lora_name: str,
+        config_dict: Mapping[str, Any],
+        serialized_named_tensors: Sequence[bytes],
+        load_format: str | None = None,
+        expected_checksums: Mapping[str, str] | None = None,
     ) -> None:
-        """Replace the LoRA adapter by one from pickled payloads."""
-        self._load_adapter(lora_name, config_dict, self._payload(serialized_named_tensors))
+        """Replace the LoRA adapter by one from pickled payloads. `expected_checksums` has each matrix's SHA-256."""
+
+        def receive() -> list[Named]:
+            tensors = self._payload(serialized_named_tensors, load_format)()
+            if expected_checksums is not None:
+                require_checksums(((name, sha256_of(tensor)) for name, tensor in tensors), expected_checksums)
+            return tensors
+
+        self._load_adapter(lora_name, config_dict, receive)
 
     def do_register_lora_adapter(self, lora_name: str, config_dict: Mapping[str, Any]) -> None:
         """Register a LoRA adapter, whose matrices weight updates may then carry under the names `lora_name:NAME`.
@@ -345,15 +363,13 @@ class SGLangUpdates:
         The adapter is loaded when such an update ends.
         """
         adapter_scale(config_dict)
-        self._registered = lora_name, config_dict
+        self._streamed = StreamedAdapter(lora_name, config_dict)
 
     def _without_matrices(self, tensors: list[Named]) -> list[Named]:
         """Return an update's tensors without the registered LoRA adapter's matrices, which are kept until its end."""
         if self.updates.missing is None:  # No update is open, so no end call will follow.
             return tensors
-        mark = f"{self._registered[0]}:"
-        self._matrices += [(n.removeprefix(mark), t.to("cpu", copy=True)) for n, t in tensors if n.startswith(mark)]
-        return [(name, tensor) for name, tensor in tensors if not name.startswith(mark)]
+        return self._streamed.take_from(tensors)
 
     def do_unload_lora_adapter(self, lora_name: str) -> None:
         """Unload the adapter. An unknown name is ignored, because this cell may be a replacement."""
@@ -374,40 +390,6 @@ class SGLangUpdates:
         with self.updates.writing_adapter(f"the update of adapter {name} is not complete"):
             self.adapter.load(name, pairs, scale)
             synchronize()  # The sender reuses its memory once it has the response.
-
-    def do_checksum(self) -> dict[str, str]:
-        """Return the checksum of every Hugging Face tensor. Collective over the cell."""
-        self.updates.check_memory()
-        return hf_checksums(self)
-
-    def do_check_weights(self, action: str = "checksum") -> dict[str, Any]:
-        """Return the weights' checksums, or run one step of the check: snapshot, reset_tensors, (weight update), compare.
-
-        That sequence proves that an update writes every tensor. Raises ValueError for an unknown action, a missing
-        snapshot or differing tensors.
-        """
-        if action not in ("checksum", "snapshot", "reset_tensors", "compare"):
-            raise ValueError(f"action must be checksum, snapshot, reset_tensors or compare, got {action!r}")
-        if action == "reset_tensors":
-            self.updates.begin()
-            with self.updates.writing("its weights were reset by check_weights"):
-                for parameter in self.model.parameters():
-                    parameter.fill_(float("nan"))
-                    if isinstance(parameter, Fp8Weight) and parameter.gates is not None:
-                        parameter.gates.fill_(float("nan"))
-            return {"tensors": len(self.loader.expected)}
-        checksums = self.do_checksum()
-        if action == "checksum":
-            return {"checksums": checksums}
-        if action == "snapshot":
-            self._snapshot = checksums
-        if self._snapshot is None:
-            raise ValueError("compare needs a snapshot of the weights; run the action snapshot first")
-        if differing := [name for name, checksum in checksums.items() if checksum != self._snapshot[name]]:
-            raise ValueError(
-                f"{len(differing)} of {len(checksums)} tensors differ from the snapshot: {listed(differing)}"
-            )
-        return {"tensors": len(checksums)}
 
 
 def within[T](seconds: float, what: str, work: Callable[[], T]) -> T:

@@ -20,10 +20,10 @@ class TiedHead:
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[int | None, torch.Tensor] = {}  # The sums that await the embedding of this version.
+        self._waiting: dict[str | None, torch.Tensor] = {}  # The sums that await the embedding of this version.
 
     def check(
-        self, loader: HFLoader, tensors: Sequence[Named], version: int | None, *, embedding_follows: bool
+        self, loader: HFLoader, tensors: Sequence[Named], version: str | None, *, embedding_follows: bool
     ) -> None:
         """Raise BadWeights if a bucket shows that the two differ. Call this before the bucket is written."""
         architecture, bucket = loader.weight_map.architecture, dict(tensors)

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from megatron_rollout.driver.external import payload
+from megatron_rollout.driver.external import output_of, payload
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 SENT = dict(
@@ -30,3 +30,10 @@ def test_every_option_is_sent_rejected_or_exempt():
     assert [name for name, value in SENT.items() if payload_with(**{name: value}) == payload_with()] == []
     with pytest.raises(ValueError, match="cannot resume a grammar or limit reasoning"):
         payload_with(reasoning_state="open", thinking_token_budget=4)
+
+
+@pytest.mark.parametrize(("label", "version"), [("3", 3), ("default", 0), ("step-3", 0)])
+def test_a_version_that_is_no_number_counts_as_the_initial_one(label, version):
+    meta = {"output_token_logprobs": [[-1.0, 5]], "finish_reason": None, "weight_version": label}
+    for spans in ({}, {"weight_versions": [{"start": 0, "version": label}]}):
+        assert output_of(GenerationRequest("0", (1,)), {"meta_info": meta | spans}).weight_versions == ((0, version),)

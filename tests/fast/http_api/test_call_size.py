@@ -117,7 +117,7 @@ OVERSIZED = {
     "20 million empty lists": ("/generate", lambda: '{"input_ids":[' + "[]," * 20_000_000 + "[]]}", "arrays and objects"),
     "13 million strings": ("/generate", lambda: '{"text":[' + '"ab",' * 13_000_000 + '""]}', "JSON strings"),
     "one word of 8 MB": ("/tokenize", lambda: dict(prompt="a" * 8_000_000), "more than 2097152 tokens"),
-    "1,025 prompts": ("/generate", lambda: scored([[1, 2]] * 1025), "1024 samples"),
+    "4,097 prompts": ("/generate", lambda: scored([[1, 2]] * 4097), "4096 samples"),
     "the vocabulary for a prompt": ("/generate", lambda: scored([1] * 4097, top_logprobs_num=VOCAB, **FLAT), "of prompts"),
     "the vocabulary for a response": ("/generate", lambda: generated(VOCAB, max_new_tokens=4096), "of responses"),
     "top 128 for 512 long responses": ("/generate", lambda: generated(128, n=512, max_new_tokens=8192), "of responses"),

@@ -165,7 +165,7 @@ def test_untyped_numbers_at_their_extremes(http):
 
 
 BUCKET = dict(names=["a", "b"], dtypes=["float32"] * 2, shapes=[[1], [1]])
-#: The other routes with numbers: the name of the model, and a body. A server never goes back to a lower version.
+#: The other routes with numbers: the name of the model, and a body.
 COMMANDS = {
     "/reference_logprobs": ("reference_logprobs", dict(input_ids=[1, 2])),
     "/partial_responses": (partial_responses.PartialResponsesRequest.__name__, {}),

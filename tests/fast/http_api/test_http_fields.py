@@ -81,7 +81,7 @@ def test_output_fields_are_answered_or_rejected_by_name(client, path):
         ({"token_ids_logprob_positions": [[4]]}, "has 1 lists for a prompt of 3"),
         ({"token_ids_logprob": [4] * 999}, "token_ids_logprob: 999 token ids are more than the vocabulary"),
         ({"sampling_logprobs_mode": "all"}, "sampling_logprobs_mode"),
-        ({"sampling_params": {"custom_params": {"return_top_p_ranks": True}}}, "return_top_p_ranks is not"),
+        ({"sampling_params": {"custom_params": {"return_top_p_ranks": True}}}, "return_top_p_ranks: is not"),
         ({"sampling_params": {"custom_params": {"budget": 3}}}, "custom_params.budget"),
     ],
 )

@@ -291,7 +291,7 @@ BAD = [
     ({"max_tokens": -1}, "max_tokens: input should be greater than or equal to 0, got -1"),
     ({"max_tokens": True}, "max_tokens: input should be a valid integer, got True"),
     ({"n": 0}, "n: input should be greater than or equal to 1, got 0"),
-    ({"n": 5000}, "n: 1 prompts times n=5000 are more than the 1024"),
+    ({"n": 5000}, "n: 1 prompts times n=5000 are more than the 4096"),
     ({"seed": 1 << 64}, "seed: input should be a valid integer, got 1.8446744073709552e"),
     ({"stop": [""]}, "stop strings must not be empty"),
     ({"logit_bias": {"1": 101}}, r"logit_bias must map token ids to numbers in \[-100, 100\], got 1: 101"),
@@ -426,6 +426,17 @@ def test_chat_takes_token_ids_and_gives_meta_info_as_sglang_does(cell):
     assert choice.prompt_token_ids == [5, 6, 7]
     assert [entry[1] for entry in meta["output_token_logprobs"]] == choice.generation_token_ids
     assert meta["completion_tokens"] == 3 and meta["weight_version"] == "3"
+
+
+def test_chat_has_sglangs_names_for_token_ids_and_routed_experts():
+    asked = dict(model="m", messages=[{"role": "user", "content": "x"}], max_tokens=3)
+    asked["extra_body"] = {"return_token_ids": True, "return_routed_experts": True, "seed": 1}
+    with served(FakeEngine(TOKENIZER, return_routed_experts=True)) as handle, client_of(handle) as client:
+        out = client.chat.completions.create(**asked)
+        *_, last = client.chat.completions.create(**asked, stream=True)
+    choice = out.choices[0]
+    assert choice.response_token_ids == choice.generation_token_ids
+    assert out.sglext == last.sglext == {"routed_experts": choice.meta_info["routed_experts"]}
 
 
 def test_return_token_ids_false_omits_the_rl_fields(cell):

@@ -245,10 +245,10 @@ BAD = [
     ({"input_ids": [1.5]}, "input_ids[0]: must be a string or a non-empty list of token ids, got 1.5"),
     ({"text": "x", "sampling_params": {"temperature": -0.5}}, "temperature must be a finite number >= 0, got -0.5"),
     ({"text": "x", "sampling_params": {"top_p": 1.5}}, "top_p must be in [0, 1], got 1.5"),
-    ({"text": "x", "sampling_params": {"max_new_token": 5}}, "max_new_token: extra inputs are not permitted, got 5"),
+    ({"text": "x", "sampling_params": {"max_new_token": 5}}, "sampling_params.max_new_token: is not supported"),
     ({"text": "x", "sampling_params": {"min_p": 1.1}}, "min_p must be in [0, 1], got 1.1"),
-    ({"text": "x", "sampling_params": {"stop_regex": "a"}}, "stop_regex is not supported by the Megatron engine"),
-    ({"text": "x", "sampling_params": {"n": 10**9}}, "sampling_params.n: 1000000000 is more than the 1024 samples"),
+    ({"text": "x", "sampling_params": {"stop_regex": "a"}}, "stop_regex: is not supported by the Megatron engine"),
+    ({"text": "x", "sampling_params": {"n": 10**9}}, "sampling_params.n: 1000000000 is more than the 4096 samples"),
     ({"text": "x", "temperature": 0}, "temperature: belongs in sampling_params, got 0"),
     ({"text": "x", "regex": "a"}, "regex: belongs in sampling_params, got 'a'"),
     (
@@ -343,7 +343,9 @@ def test_pause_flush_and_continue_with_a_request_in_flight(own_cell):
     assert client.post("/pause_generation", json={"mode": "retract"}).status_code == 200
     assert client.get("/health").status_code == 200  # A paused cell is healthy and queues requests.
     assert client.post("/flush_cache").status_code == 200
-    assert client.post("/update_weight_version", json={"new_version": "4"}).json()["success"]
+    assert client.post("/update_weight_version", json={"new_version": "4", "abort_all_requests": False}).json()[
+        "success"
+    ]
     assert client.post("/continue_generation", json={}).status_code == 200
     engine.hold = None
     worker.join(60)

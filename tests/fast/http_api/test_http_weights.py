@@ -30,17 +30,17 @@ def test_weight_endpoints_reach_the_engine_with_their_arguments(cell):
     group = {"master_address": "127.0.0.1", "master_port": 2000, "rank_offset": 1, "world_size": 2}
     name, arguments = post("/init_weights_update_group", **group, group_name="g", backend="gloo")
     assert (name, arguments) == ("init_weights_update_group", {**group, "group_name": "g", "backend": "gloo"})
-    assert post("/begin_weight_update", selector="all") == ("begin_weight_update", {"selector": "all"})
+    assert post("/begin_weight_update", selector="all") == ("begin_weight_update", {})
     update = {"names": ["a"], "dtypes": ["bfloat16"], "shapes": [[2, 3]], "group_name": "g"}
     name, arguments = post("/update_weights_from_distributed", **update, flush_cache=False, weight_version="5")
     assert name == "update_weights_from_distributed"
-    assert arguments == {**update, "weight_version": 5, "load_format": None}
+    assert arguments == {**update, "weight_version": "5", "load_format": None}
     name, arguments = post(
         "/update_weights_from_tensor", serialized_named_tensors=[base64.b64encode(b"ab").decode()], weight_version=None
     )
     assert arguments["serialized_named_tensors"] == [b"ab"] and arguments["weight_version"] is None
     name, arguments = post("/update_weights_from_disk", model_path="m", weight_version="6")
-    assert (name, arguments["model_path"], arguments["weight_version"]) == ("update_weights_from_disk", "m", 6)
+    assert (name, arguments["model_path"], arguments["weight_version"]) == ("update_weights_from_disk", "m", "6")
     adapter = {"lora_name": "a", "config_dict": {"r": 4}, **update}
     sent = {**adapter, "pinned": False, "upsert": False}
     assert post("/load_lora_adapter_from_distributed", **sent) == ("load_lora_adapter_from_distributed", adapter)
@@ -53,7 +53,7 @@ def test_weight_endpoints_reach_the_engine_with_their_arguments(cell):
         answer = client.post("/weights_checker", json={"action": action, "allow_quant_error": False}).json()
         place = [{"role": "target", "rank": 0}]
         assert answer["success"] and answer["ranks"] == [{"parallelism_info": place, "checksums": {"w": "abc"}}]
-        assert engine.commands[-1] == ("check_weights", {"action": "checksum"})
+        assert (engine.commands[-1][0], engine.commands[-1][1]["action"]) == ("check_weights", "checksum")
     assert post("/destroy_weights_update_group", group_name="g")[1] == {"group_name": "g"}
     assert post("/release_memory_occupation")[1] == {"tags": None}
     assert post("/resume_memory_occupation", tags=["weights"])[1] == {"tags": ["weights"]}
@@ -63,6 +63,14 @@ def test_weight_endpoints_reach_the_engine_with_their_arguments(cell):
     assert engine.commands[-1][1]["num_steps"] == 3
     assert client.post("/stop_profile").status_code == 200
     assert client.post("/post_process_weights", json={}).json()["success"]
+
+
+def test_a_new_version_aborts_requests_by_default(cell):
+    engine, client = cell
+    client.post("/update_weight_version", json={"new_version": "4", "abort_all_requests": False}).raise_for_status()
+    assert engine.aborted == []
+    client.post("/update_weight_version", json={"new_version": "5"}).raise_for_status()
+    assert engine.aborted == [None]
 
 
 def test_requests_name_the_loaded_adapter(cell):
@@ -87,18 +95,9 @@ def test_weight_endpoints_reject_invalid_arguments(cell):
     bad = [
         ("/update_weights_from_distributed", lengths, "equal lengths, they have 1, 0 and 0"),
         ("/update_weights_from_distributed", {}, "names: is required; dtypes: is required; shapes: is required"),
-        (
-            "/update_weights_from_disk",
-            {"model_path": "m", "weight_version": "new"},
-            "a version number in [0, 2**63), got 'new'",
-        ),
+        ("/update_weights_from_disk", {"model_path": "m", "weight_version": 1.5}, "should be a valid string"),
         ("/update_weights_from_tensor", {"serialized_named_tensors": ["?"]}, "not base64"),
-        ("/update_weight_version", {"new_version": "default"}, "new_version: must be a version number"),
-        (
-            "/update_weight_version",
-            {"new_version": str(2**70)},
-            "a version number in [0, 2**63), got '1180591620717411303424'",
-        ),
+        ("/update_weight_version", {"new_version": "1" * 257}, "at most 256 characters"),
         ("/init_weights_update_group", group, "rank_offset: 2 is not below world_size 2"),
         (
             "/release_memory_occupation",

@@ -37,7 +37,10 @@ def _update_when_paused(http, path):
 def _by_generate(http):
     body = dict(input_ids=PROMPTS, return_logprob=True, logprob_start_len=0, sampling_params=dict(max_new_tokens=0))
     metas = [reply["meta_info"] for reply in http.post("/generate", json=body).json()]
-    return [(int(meta["weight_version"]), [entry[0] for entry in meta["input_token_logprobs"]]) for meta in metas]
+    return [
+        (int(meta["weight_version"].replace("default", "0")), [entry[0] for entry in meta["input_token_logprobs"]])
+        for meta in metas
+    ]
 
 
 def _by_completions(http):
@@ -85,4 +88,4 @@ def test_an_event_that_is_sent_after_an_update_has_the_version_of_its_tokens(one
                 *_, final = events
     finally:
         one_rank.run(_send_events_late, usual)
-    assert (last_before["meta_info"]["weight_version"], final["meta_info"]["weight_version"]) == ("0", "1")
+    assert (last_before["meta_info"]["weight_version"], final["meta_info"]["weight_version"]) == ("default", "1")

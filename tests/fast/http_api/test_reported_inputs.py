@@ -113,7 +113,7 @@ class TestDense:
         with ThreadPoolExecutor(1) as pool:
             call = pool.submit(generate, http, IDS[:150], 30)
             wait_for(lambda: http.get("/health").json()["status"] == "paused")
-            again = http.post("/pause_generation", json=dict(mode="retract", abort_below_start_weight_version=7))
+            again = http.post("/pause_generation", json=dict(mode="retract"))
             http.post("/continue_generation")
         reply = call.result()
         assert (again.status_code, reply["meta_info"]["num_retractions"], len(reply["output_ids"])) == (200, 1, 30)

@@ -41,6 +41,19 @@ def read(text, cuts=(), parser="auto", thinking=False):
     return combine([reader.read(text[a:b], end=b is None) for a, b in zip(bounds, bounds[1:], strict=False)])
 
 
+@pytest.mark.parametrize(("kind", "value"), [("zip", "10115"), ("post", "10115"), ("count", 10115), ("other", 10115)])
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_constants_of_a_call_choose_the_branch_of_a_union(kind, value, order):
+    branches = ({"enum": ["zip", "post"]}, "string"), ({"const": "count"}, "integer")
+    schema = {"oneOf": [{"properties": {"kind": kinds, "value": {"type": name}}} for kinds, name in branches]}
+    pairs = [
+        f"<arg_key>{key}</arg_key><arg_value>{text}</arg_value>" for key, text in (("kind", kind), ("value", value))
+    ]
+    reader = message_reader({"put": parameter_types(schema)}, thinking=None, parser="glm47", parallel=True, tags=THINK)
+    message = reader.read(f"<tool_call>put{''.join(pairs[::order])}</tool_call>", end=True)
+    assert combine([message])[2] == [("put", {"kind": kind, "value": value})]
+
+
 TAGS = [
     "<tool_call>", "</tool_call>", "<function=save>", "</function>", "<parameter=n>", "</parameter>", "<arg_key>",
     "</arg_key>", "<arg_value>", "</arg_value>", "<｜tool▁call▁begin｜>", "<｜tool▁sep｜>", "<｜tool▁call▁end｜>",

@@ -40,11 +40,11 @@ def _updates(rank, world, checkpoint, trained):
     misfit = {"model.visual.pos_embed.weight": torch.ones(3)}
     with pytest.raises(ValueError, match="the vision encoder lacks"):
         matches(old)
-    send(0, old_vision, misfit)  # Before the first image, it fails image requests instead of the update.
+    send(None, old_vision, misfit)  # Before the first image, it fails image requests instead of the update.
     rollout.engine.check(GenerationRequest("text", (1, 2)))
     with pytest.raises(ValueError, match="in a weight update, model.visual.pos_embed.weight has shape"):
         matches(old)
-    send(0, old_vision)
+    send(None, old_vision)
     assert matches(old)
     send(1, new_text, new_vision)
     assert matches(new)
@@ -55,7 +55,7 @@ def _updates(rank, world, checkpoint, trained):
     with pytest.raises(ValueError, match=r"has shape \(3,\), but the vision encoder has \(16, 32\)"):
         send(3, new_text | misfit)
     assert matches(old)
-    rollout.do_check_weights("reset_tensors")
+    rollout.do_check_weights("reset_tensors", skip_tensor_list=["visual."])
     send(3, old_text)
     assert matches(old)
     rollout.do_begin_weight_update()

@@ -35,7 +35,7 @@ def _in_flight_case(rank: int, world: int, checkpoint: str, mode: str, sleep: bo
             rollout.do_release_memory()
     suspended = engine.suspended
     for _ in range(2):
-        rollout.updates.complete(3)
+        rollout.updates.complete("3")
         rollout.do_resume_memory()
     outputs = early | drain(engine)
     return {

@@ -64,7 +64,7 @@ def _hits_with_salts(rank, world, checkpoint):
         assert generate() + generate() + generate(extra_key="") == [False, True, True]
         assert generate(extra_key="a") + generate(extra_key="a") == [False, True]
         assert generate(3, extra_key=["b", "a", "c"]) == [False, True, False]
-        assert generate(cache_salt=7) + generate(cache_salt=7) + generate(cache_salt=7, extra_key="a") == [
+        assert generate(cache_salt="7") + generate(cache_salt="7") + generate(cache_salt="7", extra_key="a") == [
             False,
             True,
             False,

@@ -87,12 +87,12 @@ def _cell_on_the_wire(rank: int, world: int, port: int, checkpoint: str) -> Any:
         states.append((rollout.has_weights, rollout.engine.version))
         found.append(checksums(rollout))
     norm = ([NORM], ["bfloat16"], [shapes[NORM]], GROUP)
-    older = _said(rollout.do_update_weights_from_distributed, *norm, weight_version=1)
+    refused = _said(rollout.do_update_weights_from_distributed, ["other"], *norm[1:])
     before = rollout.model.decoder.final_layernorm.weight.detach().clone()
     rollout.do_update_weights_from_distributed(*norm)
     grown = float(rollout.model.decoder.final_layernorm.weight.detach().mean() / before.mean())
     rollout.do_destroy_weights_update_group(GROUP)
-    return found, states, older, grown
+    return found, states, refused, grown
 
 
 @pytest.mark.e2e
@@ -103,13 +103,13 @@ def test_a_plain_torch_trainer_refits_over_a_process_group(
     [sent], received = on_both(
         one_rank, _foreign_trainer, two_ranks, _cell_on_the_wire, find_free_port(), str(checkpoints[family])
     )
-    for found, states, older, grown in received:
+    for found, states, refused, grown in received:
         assert found == sent
         buckets = len(states) // 2
         assert states[buckets - 1] == (True, 1) and states[-1] == (True, 2)
         assert not any(landed for landed, _ in states[: buckets - 1]), "nothing is served before all tensors are there"
         assert states[buckets + 1] == (False, 1), "half of an update is of no version"
-        assert "versions cannot decrease" in older
+        assert "unknown names: other" in refused
         assert grown == pytest.approx(5.0, rel=0.02), (
             "the refused bucket was received, and the next one is the next one"
         )
@@ -229,7 +229,6 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     said = [_said(update, [pickle.dumps(o)]) for o in odd]
     said += [_said(update, [pickle.dumps(o)], load_format="flattened_bucket") for o in odd_buckets]
     result["no tensors"] = [text.partition(":")[0] for text in said]
-    result["older"] = _said(update, [_payload(list(weights.items()))], weight_version=1), state()
 
     # After an update with missing tensors, the cell does not serve until a complete one arrives.
     first, *rest = list(weights.items())
@@ -253,7 +252,6 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     seen.append(rollout.engine.suspended)
     rollout.do_resume_memory(("weights",))
     result["memory"] = [*seen, rollout.engine.suspended]
-    result["backwards"] = _said(rollout.do_set_weight_version, 3), state()
 
     # An update from a directory writes every weight.
     rollout.do_check_weights("snapshot")
@@ -301,13 +299,11 @@ def test_payloads_are_applied_whole_or_rejected_with_the_tensor_names(
         assert "model.norm.weight has shape [3], the model's is [64]" in message
         assert state == serving(2) and untouched
         assert "system" in found["evil"][0] and "refused" in found["evil"][0] and found["evil"][1] == serving(2)
-        assert "versions cannot decrease" in found["older"][0] and found["older"][1] == serving(2)
         message, state, name = found["missing"]
         assert f"without 1 of 25 tensors: {name}" in message and state == (False, 2, True)
         assert name in found["resumed too early"]
         assert found["complete"] == serving(4)
         assert found["memory"] == [True, False, True, False]
-        assert "versions cannot decrease" in found["backwards"][0] and found["backwards"][1] == serving(4)
         assert "differ from the snapshot" in found["differs"][0] and found["differs"][1] == (False, 4, True)
         assert found["disk"] == (True, serving(5))
         assert found["no directory"] == (

@@ -29,6 +29,7 @@ from megatron_rollout.distributed.ports import FrontendSettings, bind_socket
 from megatron_rollout.http.app import ServerHandle, build_app, serve
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.leader import EngineStatus
+from megatron_rollout.refit.version_labels import VersionLabels
 from megatron_rollout.types import GenerationOutput, GenerationRequest, RolloutSpec, TokenDelta
 
 CHAT_TEMPLATE = (
@@ -124,6 +125,7 @@ class FakeEngine:
         self.return_routed_experts = return_routed_experts
         self.serving, self.reason, self.state = True, "", "RUNNING"
         self.weight_version: int | None = 3
+        self.versions = VersionLabels()
         self.adapter = ""
         self.paused = False
         self.fail_with: Exception | None = None
@@ -240,11 +242,11 @@ class FakeEngine:
         elif name == "flush_cache":
             result = self.paused or not self._runs
         elif name == "set_weight_version":
-            self.weight_version = arguments["version"]
+            self.weight_version = self.versions.assign(arguments["version"], self.weight_version or 0)
         elif name == "check_weights":
             result = {"checksums": {"w": "abc"}}
         if arguments.get("weight_version") is not None:
-            self.weight_version = arguments["weight_version"]
+            self.weight_version = self.versions.assign(arguments["weight_version"], self.weight_version or 0)
         if name.startswith("update_weights_from"):
             self.serving, self.reason, self.state = True, "", "RUNNING"
         future.set_result(result)

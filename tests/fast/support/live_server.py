@@ -251,7 +251,9 @@ def _read(sample, part):
         sample.ids = part["output_ids"]
         sample.logprobs = [entry[0] for entry in meta["output_token_logprobs"]]
         sample.prompt_logprobs = [entry[0] for entry in meta.get("input_token_logprobs", [])[1:]]
-        sample.versions = [(span["start"], int(span["version"])) for span in meta.get("weight_versions", [])]
+        sample.versions = [
+            (span["start"], int(span["version"].replace("default", "0"))) for span in meta.get("weight_versions", [])
+        ]
         sample.endings += [meta["finish_reason"]["type"]] if meta["finish_reason"] else []
     else:
         sample.ids += part["generation_token_ids"]

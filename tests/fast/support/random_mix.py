@@ -238,7 +238,7 @@ class Mix:
             yield "a wrong length"
         is_scored = 0 <= body["logprob_start_len"] < len(prompt)
         for index, span in enumerate(meta["weight_versions"]):
-            version, part = int(span["version"]), slice(span["start"], span["end"])
+            version, part = int(span["version"].replace("default", "0")), slice(span["start"], span["end"])
             may_keep_old_keys = index or (version > began and not is_scored)
             if may_keep_old_keys and version not in self._recomputed:
                 continue
@@ -265,7 +265,7 @@ class Mix:
             return
         self.counts["scored"] += 1
         spans = meta["weight_versions"]
-        version = int(spans[0]["version"] if spans else meta["weight_version"])
+        version = int((spans[0]["version"] if spans else meta["weight_version"]).replace("default", "0"))
         rows = self._policies.logits(version, prompt, body["image_data"])[start:-1].log_softmax(-1)
         errors = [_error(rows, [[entry] for entry in own[1:]])]
         if body["top_logprobs_num"]:

@@ -305,14 +305,6 @@ OF_SERVER = {
             "status",
         ),
         Difference(
-            "`weight_version` before the first update",
-            "`default`",
-            "`0`",
-            "Versions are numbers, so that staleness can be computed.",
-            ".",
-            r"meta_info\.weight_version",
-        ),
-        Difference(
             "`metadata` and `usage.reasoning_tokens` on the OpenAI routes",
             "Sent",
             "Not sent",

@@ -9,13 +9,15 @@ import math
 import re
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from megatron_rollout.http.chat.schemas import TYPE_NAMES, ToolSchema
 
 #: In the result of `parameter_types`, this stands for the parameters that the schema allows without naming them.
 OTHER_KEYS = ""
+#: One alternative of a schema: the values of the parameters that list theirs, and the types of all parameters.
+_Branch = tuple[dict[str, list[Any]], dict[str, set[str]]]
 _CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
 _INTEGER = re.compile(r"[+-]?[0-9]+")
 _UNREADABLE = (ValueError, TypeError, SyntaxError, RecursionError, MemoryError, OverflowError)
@@ -51,15 +53,53 @@ def escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def parameter_types(parameters: Mapping[str, Any]) -> dict[str, Any]:
-    """Reduce a tool's JSON schema to `{parameter: {"type": [...]}}`, following its local `$ref`s."""
+class ParameterTypes(dict[str, Any]):
+    """The types of a tool's parameters, as `{parameter: {"type": [...]}}`.
+
+    Attributes:
+        branches: For each alternative of the schema, the constants that it allows for some parameters, and its types.
+    """
+
+    def __init__(self, branches: Sequence[_Branch]) -> None:
+        self.branches = branches
+        types: dict[str, set[str]] = {}
+        for _, branch_types in branches:
+            for key, names in branch_types.items():
+                types.setdefault(key, set()).update(names)
+        super().__init__({key: {"type": sorted(names)} for key, names in types.items() if key or names})
+
+    def given(self, arguments: Mapping[str, Any]) -> ParameterTypes:
+        """Return the types of the alternatives whose constants a call has, such as one branch of a discriminated union."""
+        matching = [
+            (constants, types)
+            for constants, types in self.branches
+            if all(arguments[key] in values for key, values in constants.items() if key in arguments)
+        ]
+        return ParameterTypes(matching) if 0 < len(matching) < len(self.branches) else self
+
+
+def parameter_types(parameters: Mapping[str, Any]) -> ParameterTypes:
+    """Reduce a tool's JSON schema to the types of its parameters, following its local `$ref`s."""
     schema = ToolSchema(parameters)
-    types: dict[str, set[str]] = {}
+    branches: list[_Branch] = []
     with contextlib.suppress(ValueError, RecursionError, OverflowError):
         for option in schema.alternatives(parameters):
+            branches.append(({}, {}))
+            constants, types = branches[-1]
             for key in (*option.keys(), *([None] if option.each("additionalProperties", "minProperties") else ())):
-                types.setdefault(key or OTHER_KEYS, set()).update(_allowed_types(schema, option.member(key)))
-    return {key: {"type": sorted(names)} for key, names in types.items() if key or names}
+                types[key or OTHER_KEYS] = _allowed_types(schema, option.member(key))
+                if key and (values := _constants(schema, option.member(key))):
+                    constants[key] = values
+    return ParameterTypes(branches)
+
+
+def _constants(schema: ToolSchema, parts: list[Any]) -> list[Any]:
+    """Return the values that the subschemas `parts` allow, or [] unless they list all of them with `const` or `enum`."""
+    with contextlib.suppress(ValueError, RecursionError):
+        options = schema.alternatives(*parts)
+        if all(option.values is not None for option in options):
+            return [value for option in options for value in (option.values or {}).values()]
+    return []
 
 
 def typed_value(text: str, schema: Any, *, decoder: json.JSONDecoder = STRICT_JSON) -> Any:

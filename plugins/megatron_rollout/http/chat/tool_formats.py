@@ -21,6 +21,7 @@ from megatron_rollout.http.chat.tool_arguments import (
     ENFORCED_JSON,
     OTHER_KEYS,
     STRICT_JSON,
+    ParameterTypes,
     escape_surrogates,
     quoted_string,
     read_leniently,
@@ -222,15 +223,24 @@ class _Parser:
         if not self._layout.parameter:
             arguments = scanner.json_text()
         else:
-            pairs = []
-            while key := scanner.accept(self._key):
-                schema = schemas.get(name := key["key"].strip(), schemas.get(OTHER_KEYS))
-                if marked := key.groupdict().get("string"):
-                    schema = {"type": "string"} if marked == "true" else None
-                pairs.append((name, self._unquoted_value(scanner, schema)))
-            arguments = json.dumps(scanner.mapping(pairs), ensure_ascii=False)
+            start = scanner.position
+            values = self._parameters(scanner, schemas)
+            if isinstance(schemas, ParameterTypes) and (narrowed := schemas.given(values)) is not schemas:
+                scanner.position = start
+                values = self._parameters(scanner, narrowed)
+            arguments = json.dumps(values, ensure_ascii=False)
         scanner.expect(self._tail)
         return arguments
+
+    def _parameters(self, scanner: _Scanner, schemas: Mapping[str, Any]) -> dict[str, Any]:
+        """Read the arguments of a call that has one tag for each."""
+        pairs = []
+        while key := scanner.accept(self._key):
+            schema = schemas.get(name := key["key"].strip(), schemas.get(OTHER_KEYS))
+            if marked := key.groupdict().get("string"):
+                schema = {"type": "string"} if marked == "true" else None
+            pairs.append((name, self._unquoted_value(scanner, schema)))
+        return scanner.mapping(pairs)
 
     def _unquoted_value(self, scanner: _Scanner, schema: Any) -> Any:
         """Parse an unquoted argument value and its closing tag, and convert the value to a type that `schema` allows."""

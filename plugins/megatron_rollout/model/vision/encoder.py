@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 from safetensors import SafetensorError
@@ -48,6 +48,7 @@ class VisionEncoder:
 
     Attributes:
         encoded: How many images have been encoded.
+        shapes: The shape of each of its tensors, by Hugging Face name.
     """
 
     config: VisionConfig
@@ -55,7 +56,7 @@ class VisionEncoder:
     def __init__(self, checkpoint: str, dtype: torch.dtype) -> None:
         self.encoded = 0
         self._features: ImageCache[Tensor] = ImageCache(_CACHED_TOKENS)
-        self._shapes: dict[str, tuple[int, ...]] = {}
+        self.shapes: dict[str, tuple[int, ...]] = {}
         self._unsupported, self._misfit, self._on_device = "", "", False
         try:
             self.config = read_vision_config(checkpoint)
@@ -67,8 +68,8 @@ class VisionEncoder:
 
         with no_init_weights(), torch.device("cpu"):
             self._module = AutoModel.from_config(self.config.encoder, dtype=dtype).eval().requires_grad_(False)
-        self._shapes = {_PREFIX + name: tuple(weight.shape) for name, weight in self._module.named_parameters()}
-        self._missing = frozenset(self._shapes)
+        self.shapes = {_PREFIX + name: tuple(weight.shape) for name, weight in self._module.named_parameters()}
+        self._missing = frozenset(self.shapes)
         with contextlib.suppress(OSError, ValueError, SafetensorError):  # A weight update may still bring them.
             self.load_files(HFReader(checkpoint))
 
@@ -82,7 +83,7 @@ class VisionEncoder:
             raise ValueError(self._unsupported)
         if missing := self._missing:
             raise ValueError(
-                f"the vision encoder lacks {len(missing)} of its {len(self._shapes)} tensors, such as {min(missing)}; "
+                f"the vision encoder lacks {len(missing)} of its {len(self.shapes)} tensors, such as {min(missing)}; "
                 + (self._misfit or "add them to the checkpoint or send them in a weight update")
             )
         end, (patch, merge, _) = 0, self.config.patch_shape
@@ -127,13 +128,24 @@ class VisionEncoder:
         Before the first image, the run may be text-only, so the update only warns and goes on. `check` then rejects
         images until all vision tensors have been sent again.
         """
-        for name, shape in shapes if self._shapes else ():
-            if name.startswith(_PREFIX) and tuple(shape) != (wanted := self._shapes.get(name)):
+        for name, shape in shapes if self.shapes else ():
+            if name.startswith(_PREFIX) and tuple(shape) != (wanted := self.shapes.get(name)):
                 problem = f"{name} has shape {tuple(shape)}, but the vision encoder has {wanted or 'no such tensor'}"
                 if self.encoded:
                     raise ValueError(problem)
                 logger.warning("%s; images are rejected until all vision tensors are updated", problem)
-                self._missing, self._misfit = frozenset(self._shapes), f"in a weight update, {problem}"
+                self.forget(self.shapes, f"in a weight update, {problem}")
+
+    def forget(self, names: Iterable[str], reason: str) -> None:
+        """Reject images, for this `reason`, until these tensors have been sent again."""
+        if forgotten := frozenset(names):
+            self._missing, self._misfit = self._missing | forgotten, reason
+
+    def loaded_tensors(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the Hugging Face name and the values of each tensor that is not missing."""
+        for name in self.shapes:
+            if name not in self._missing:
+                yield name, self._module.get_parameter(name.removeprefix(_PREFIX))
 
     def check_files(self, read: HFReader) -> None:
         """Check the names and shapes of a checkpoint's vision tensors, as `check_weights` does for a weight update."""
@@ -142,11 +154,11 @@ class VisionEncoder:
     def load_tensors(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
         """Overwrite the encoder's weights that are among `tensors`, and drop the cached image features."""
         for name, tensor in tensors:
-            if self._shapes.get(name) == tensor.shape:
+            if self.shapes.get(name) == tensor.shape:
                 self._features.clear()
                 self._module.get_parameter(name.removeprefix(_PREFIX)).copy_(tensor.detach())
                 self._missing -= {name}
 
     def load_files(self, read: HFReader) -> None:
         """Overwrite the encoder's weights with those that the checkpoint has."""
-        self.load_tensors((name, read(name, 0, 0, read.shape(name)[0])) for name in self._shapes if name in read)
+        self.load_tensors((name, read(name, 0, 0, read.shape(name)[0])) for name in self.shapes if name in read)
