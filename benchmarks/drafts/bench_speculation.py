@@ -151,7 +151,7 @@ def refill(engine: Any, answers: list[dict[str, Any]]) -> None:
         hidden = torch.stack([answers[slot]["hidden"][position] for slot in slots])[:, None]
         hidden = hidden.to(device.device(), engine.model.config.params_dtype)
         tokens, rows = torch.tensor([[answers[slot]["tokens"][position] for slot in slots], slots]).to(hidden.device)
-        logits = output_logits(engine.model, hidden)
+        logits = output_logits(engine.model, hidden, engine.config)
         step = Verified(batch, [samples[slot] for slot in slots], rows, hidden, tokens, slice(n), 1, logits)
         engine.runner.drafter.observe(step)
 

@@ -5,6 +5,7 @@ import statistics
 
 import pytest
 from engine_support import finish
+from float32_head import errors, model_with_large_logits
 from megatron_ranks import build_rank
 from tiny_models import load_reference, logprobs, make_model
 
@@ -33,3 +34,8 @@ def test_prompt_logprobs_are_about_as_accurate_as_those_of_transformers(world, t
     rounded = logprobs(reference.bfloat16(), text[:1], text[1:])
     error, rounding = (statistics.mean(abs(a - b) for a, b in zip(one, exact, strict=True)) for one in (found, rounded))
     assert error < 2 * rounding
+
+
+def test_a_float32_output_layer_is_not_rounded(world, tmp_path):
+    drafts = dict(speculative_algorithm="ngram", speculative_num_steps=1, sampling_noise="gumbel")
+    assert max(errors(model_with_large_logits("qwen3", tmp_path), buffer_size_gb=0.002, **SIZES, **drafts)) < 0.05

@@ -215,6 +215,14 @@ class EngineConfig:
         False, None, "--rollout-defer-state-writes", "Ignored. Recurrent layers always defer their writes.", exact=True
     )
     draft_defaults: tuple[str, ...] = option((), None, exact=True)
+    fp32_lm_head: bool = option(
+        False,
+        None,
+        "--enable-fp32-lm-head",
+        "Keep the logits in float32, instead of rounding them to bfloat16. Top-k and top-p then need a slower sort.",
+        only=("server",),
+        exact=False,
+    )
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())

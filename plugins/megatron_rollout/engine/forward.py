@@ -26,26 +26,37 @@ from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.step_inputs import StepInputs, padded
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.layers.elementwise import ScaledResidual, capped, gated
-from megatron_rollout.model.layers.lora import adapter_of, lora_linear
+from megatron_rollout.model.layers.lora import adapter_of, add_lora, lora_linear
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.rope_tables import tables_by_layer
 from megatron_rollout.runtime.device import device
 
 
-def output_logits(model: Any, hidden: Tensor) -> Tensor:
+def output_logits(model: Any, hidden: Tensor, config: EngineConfig) -> Tensor:
     """Apply the output layer to `hidden` [tokens, 1, hidden], which all TP ranks have. Return [tokens, vocabulary]."""
     head = model.output_layer
     weight = model.shared_embedding_or_output_weight() if model.share_embeddings_and_output_weights else head.weight
     # LoRA and the batch-invariant mode replace the module's product. Otherwise, calling the module would only add three
     # autograd functions to the host's time per step.
-    if "_forward_impl" not in vars(head):
-        logits = capped(head, F.linear(hidden[:, 0], weight))
+    if config.fp32_lm_head or "_forward_impl" not in vars(head):
+        x = hidden[:, 0]
+        logits = (
+            add_lora(_float32_product(x, weight), x, adapter_of(head)) if config.fp32_lm_head else F.linear(x, weight)
+        )
+        logits = capped(head, logits)
         return gather_from_tensor_model_parallel_region(logits, head.tp_group) if head.tp_group.size() > 1 else logits
     sharded, head.sequence_parallel = head.sequence_parallel, False
     try:
         return head(hidden, weight=weight, runtime_gather_output=True)[0][:, 0]
     finally:
         head.sequence_parallel = sharded
+
+
+def _float32_product(x: Tensor, weight: Tensor) -> Tensor:
+    """Return x W^T in float32. A GPU accumulates in that type anyway, so it needs no copy of the weight."""
+    if x.is_cuda and x.dtype != torch.float32:
+        return torch.mm(x, weight.t(), out_dtype=torch.float32)
+    return F.linear(x.float(), weight.float())
 
 
 class Forward:

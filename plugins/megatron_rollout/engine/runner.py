@@ -94,6 +94,7 @@ class ModelRunner:
         self._vision = vision
         self.constraints = Constraints(groups)
         self._dtype = model.config.params_dtype
+        self.logits_dtype = torch.float32 if config.fp32_lm_head else self._dtype
         # The spare block and state are the last ones, so that an index of -1 cannot reach those of a request.
         self._spare_block = size.blocks
         self._spare_state = config.max_requests + size.snapshots
@@ -227,7 +228,7 @@ class ModelRunner:
         """
 
         def logits_of(start: int, end: int) -> Tensor:
-            return output_logits(self.model, hidden[start - cached : end - cached])
+            return output_logits(self.model, hidden[start - cached : end - cached], self.config)
 
         try:
             return chunk.score(logits_of if self.model.post_process else None, self.groups.pp)
@@ -310,9 +311,9 @@ class ModelRunner:
         if model.post_process:
             hidden = self._all_tokens(hidden)
             hidden = hidden.index_select(0, self.forward.inputs["scored"][:n]) if batch.has_prefill else hidden[:n]
-            logits = output_logits(model, hidden)
+            logits = output_logits(model, hidden, self.config)
         else:
-            logits = hidden.new_empty(n, self.architecture.vocab_size)
+            logits = hidden.new_empty(n, self.architecture.vocab_size, dtype=self.logits_dtype)
         if pipeline.size() > 1:
             dist.broadcast(logits, group=pipeline, group_src=pipeline.size() - 1)
         return logits

@@ -82,7 +82,7 @@ def require_sound_kernels(runner: ModelRunner) -> None:
     require_sound_recurrence(runner.forward, runner.groups.tp.size())
     if not on_gpu():
         return
-    sampler, dtype = runner.sampler, runner.model.config.params_dtype
+    sampler, dtype = runner.sampler, runner.logits_dtype
     drafts = isinstance(runner, SpeculativeRunner)
 
     def samples_correctly(bound_noise: bool) -> bool:

@@ -121,6 +121,7 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
         "enable_memory_saver": spec.releasable_weights,  # slime compares this with its own options.
         "enable_return_routed_experts": spec.engine.return_routed_experts,
         "enable_return_indexer_topk": spec.engine.return_indexer_topk,
+        "enable_fp32_lm_head": spec.engine.fp32_lm_head,
         "context_length": spec.engine.max_sequence_length,
         "max_total_num_tokens": status.kv_capacity_tokens,
         "max_running_requests": spec.engine.max_requests * spec.attention_dp,

@@ -37,7 +37,13 @@ from megatron_rollout.serve.memory import can_shard, describe, room_for_cache, w
 from megatron_rollout.serve.rank_process import START_S
 from megatron_rollout.serve.sglang_variables import Variables, read_variables, variable_problems
 from megatron_rollout.serve.slowdowns import Server, slowdowns
-from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings, with_draft_defaults
+from megatron_rollout.serve.speculation_flags import (
+    BLOCK_DRAFTERS,
+    NO_BLOCK_DRAFTERS,
+    add_speculation_flags,
+    speculation_settings,
+    with_draft_defaults,
+)
 from megatron_rollout.serve.spelling import spelling_problems, with_dashes
 from megatron_rollout.types import RolloutSpec
 
@@ -151,7 +157,10 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     args, rest = arg_parser.parse_known_args(argv)
     names = [word.partition("=")[0].removeprefix("--").replace("_", "-") for word in rest if word.startswith("--")]
     names += [name for name in PARSED if getattr(args, name.replace("-", "_"))]
-    options = dict.fromkeys(names) | {"chat-template": args.chat_template}
+    options = dict.fromkeys(names) | {
+        "chat-template": args.chat_template,
+        "speculative-algorithm": args.speculative_algorithm,
+    }
     problems = [f"--{line}" for line in option_problems(options, warn=not args.log_no_ignored_flags)]
     problems += [*spelling_problems(argv, arg_parser._option_string_actions), *variable_problems(os.environ)]
     if not 0 <= (args.mem_fraction_static or 0) <= 1:
@@ -241,6 +250,8 @@ def option_problems(options: Mapping[str, Any], *, warn: bool = True) -> list[st
             problems.append(f"{name} {value}: the supported values are {', '.join(action.choices)}; leave it out")
         elif name == "chat-template" and value is not None and not (value.endswith(".jinja") and Path(value).is_file()):
             problems.append(f"{name} {value}: SGLang's named templates are not supported; give a .jinja file")
+        elif name == "speculative-algorithm" and str(value).upper() in BLOCK_DRAFTERS:
+            problems.append(f"{name} {value}: {NO_BLOCK_DRAFTERS}")
     return problems
 
 

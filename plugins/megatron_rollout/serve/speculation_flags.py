@@ -1,6 +1,7 @@
 """Translate SGLang's `--speculative-*` flags, and apply the frameworks' default for speculative decoding.
 
-An unsupported setting only gets a warning, since speculative decoding cannot change the distribution of samples.
+An unsupported setting only gets a warning, since speculative decoding cannot change the distribution of samples. Block
+drafters are refused, because a run that has one is probably faster with SGLang.
 """
 
 from __future__ import annotations
@@ -20,6 +21,11 @@ logger = logging.getLogger(__name__)
 BY_DEFAULT = "--speculative-by-default"
 
 _ALGORITHMS = {"EAGLE": "mtp", "NEXTN": "mtp", "MTP": "mtp", "NGRAM": "ngram"}
+BLOCK_DRAFTERS = ("DFLASH", "DSPARK")
+NO_BLOCK_DRAFTERS = (
+    "the Megatron engine loads no block drafter; either generate with SGLang (in slime or Miles, --rollout-backend sglang), "
+    "or leave out the speculative flags and use the engine's own n-gram drafts (--rollout-drafts)"
+)
 _NO_EFFECT = "speculative-%s %s has no effect on Megatron rollout cells: %s"
 _FIELDS = {"speculative_algorithm", "speculative_num_steps", "sampling_noise"}
 _FLAGS = [flag for flag in ENGINE_FLAGS if _FIELDS & {flag.sets, *flag.implies}]

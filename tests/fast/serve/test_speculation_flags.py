@@ -12,7 +12,7 @@ from megatron_ranks import end, start_loop, use_layout
 from megatron_rollout.distributed.ports import FrontendSettings, bind_socket
 from megatron_rollout.http.app import build_app, serve
 from megatron_rollout.http.leader import LeaderClient
-from megatron_rollout.serve.args import make_spec, parse
+from megatron_rollout.serve.args import make_spec, option_problems, parse
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 
@@ -96,3 +96,11 @@ def test_a_server_streams_stops_and_reports_acceptance(one_rank, tmp_path):
     assert second["text"] == first["text"] and (meta["spec_verify_ct"], meta["spec_accept_rate"]) == (5, 1.0)
     assert meta["spec_accept_token_num"] == meta["spec_draft_token_num"] == meta["spec_num_correct_drafts"] == 15
     assert f"sglang:spec_verify_calls_total {5 + first['meta_info']['spec_verify_ct']}.0" in metrics
+
+
+@pytest.mark.parametrize("name", ["DFLASH", "dspark"])
+def test_a_block_drafter_is_refused_with_both_alternatives(with_head, name):
+    [problem] = option_problems({"speculative-algorithm": name})  # The launchers call this.
+    assert "--rollout-backend sglang" in problem and "n-gram" in problem
+    with pytest.raises(ValueError, match=f"--speculative-algorithm {name}: the Megatron engine loads no block drafter"):
+        _spec(with_head, f"algorithm={name} draft-model-path=other")

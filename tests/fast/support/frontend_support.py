@@ -174,6 +174,7 @@ class FakeEngine:
             dtype="float32",
             return_routed_experts=self.return_routed_experts,
             return_indexer_topk=False,
+            fp32_lm_head=False,
         )
         return RolloutSpec("fake-model", limits, tp=2, releasable_weights=True)
 

@@ -26,7 +26,7 @@ def sampling_bytes(vocab_size: int, config: EngineConfig) -> int:
     That includes the scoring of prompts, which takes one slice before the step's sampling begins.
     """
     rows = config.max_requests + config.max_verified_tokens
-    logits = rows * (4 if config.dtype == "float32" else 2)
+    logits = rows * (4 if config.dtype == "float32" or config.fp32_lm_head else 2)
     nuclei = rows * 5  # A mask and float32 logprobs.
     penalty_counts = power_of_two(config.max_requests) * 4
     return vocab_size * (logits + nuclei + penalty_counts) + _SLICE_BYTES * 5 // 4  # A sort is a slice in a slice.

@@ -67,7 +67,7 @@ class MTPDrafter:
     def _draft(self, size: int) -> None:
         """Run the MTP head once: replace the first `size` hidden states and tokens by those of the next position."""
         self._hidden[:size] = hidden = self._forward(self._inputs(self._hidden[:size]))
-        logits = output_logits(self._target.model, hidden)
+        logits = output_logits(self._target.model, hidden, self._target.config)
         self._tokens[:size], _ = self._sampler.draw(logits, self._slots[:size], self._ahead[:size])
         self._ahead += 1
 
