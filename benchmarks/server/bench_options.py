@@ -56,7 +56,7 @@ def _is_streamed(case: Case) -> bool:
     return case.route.startswith("/") and bool((case.body or {}).get("stream"))
 
 
-def _step_ms(server: Server, seconds: float = 0.0) -> float:
+def step_ms(server: Server, seconds: float = 0.0) -> float:
     """Return the time of a step in one batch of the sampler or, with `seconds`, over so long at the GPU's pace."""
     server.engine.runner.step_s = host.STEP_S if seconds else 0.0
     server.run_until(
@@ -87,7 +87,7 @@ def _mean_ms(steps: list[tuple[float, float]]) -> float:
 def time_steps(server: Server, plain: Server, case: Case, count: int, length: int) -> dict[str, float]:
     """Time the start and the steps of `count` samples, in turns with as many that run on the server `plain`."""
     ratios, times, mask_shares = [], [], []
-    plain_ms = _step_ms(plain, _SHORTEST_STREAM_S) if _is_streamed(case) else 0.0
+    plain_ms = step_ms(plain, _SHORTEST_STREAM_S) if _is_streamed(case) else 0.0
     began = time.process_time()
     reply = server.start(case, count)
     start_ms = (time.process_time() - began) / count * 1e3
@@ -99,14 +99,14 @@ def time_steps(server: Server, plain: Server, case: Case, count: int, length: in
     else:
         for _round in range(_ROUNDS):
             with mask_times() as masks_s:
-                times.append(_step_ms(server))
-            ratios.append(times[-1] / _step_ms(plain))
+                times.append(step_ms(server))
+            ratios.append(times[-1] / step_ms(plain))
             mask_shares.append(sum(masks_s) * 1e3 / len(server.steps) / times[-1])
     if len(server.engine._samples) != count:
         raise RuntimeError("some requests ended during the measurement")
     server.set_length(1)
     server.end(reply)
-    ratio = median(ratios) if ratios else times[0] / mean([plain_ms, _step_ms(plain, _SHORTEST_STREAM_S)])
+    ratio = median(ratios) if ratios else times[0] / mean([plain_ms, step_ms(plain, _SHORTEST_STREAM_S)])
     figures = {"step_ms": median(times), "step_ratio": ratio, "start_ms": start_ms}
     if any(mask_shares):
         figures["llguidance_ratio"] = median(mask_shares) * ratio
@@ -121,7 +121,7 @@ def time_reply(server: Server, case: Case, length: int) -> float:
     return round((time.process_time() - began) * 1e3, 1)
 
 
-def _elapsed(begin: tuple[float, float], end: tuple[float, float]) -> float:
+def elapsed(begin: tuple[float, float], end: tuple[float, float]) -> float:
     """Return the shorter of the wall time and the CPU time, which leaves out the time that other processes took."""
     return min(after - before for before, after in zip(begin, end, strict=True))
 
@@ -140,13 +140,13 @@ def call_figures(server: Server, case: Case) -> dict[str, float]:
     while True:
         asked = clocks()
         host.call(server.port, "/health")
-        health_s = max(health_s, _elapsed(asked, clocks()))
+        health_s = max(health_s, elapsed(asked, clocks()))
         if wait([reply], 0.02).done:
             break
     reply.result()
     engine.add, steps = add, server.steps
     server.run_until(lambda: True)
-    decoding_s = max(_elapsed(*pair) for pair in pairwise([*steps, *server.steps]))
+    decoding_s = max(elapsed(*pair) for pair in pairwise([*steps, *server.steps]))
     return {"decoding_s": round(decoding_s, 2), "health_s": round(health_s, 2)}
 
 

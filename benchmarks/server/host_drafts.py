@@ -39,6 +39,7 @@ SHAPES["host-only"] = SHAPES["tiny-cpu"] | dict(
 #: Three drafts that are each accepted with this probability give 1.6 tokens per step.
 ACCEPTANCE = 0.39
 PROMPT_TOKENS = 2048
+DRAFTS = dict(speculative_algorithm="ngram", sampling_noise="gumbel")
 
 
 class PlanningForward(Forward):
@@ -80,7 +81,7 @@ class NoKernel:
         return lambda *_, **__: None
 
 
-def _decoding_engine(requests: int, **settings: Any) -> Any:
+def _decoding_engine(requests: int, top_logprobs: int = 0, **settings: Any) -> Any:
     config = EngineConfig(
         dtype="float32", async_scheduling=True, max_requests=requests, max_sequence_length=8192, **settings
     )
@@ -96,6 +97,10 @@ def _decoding_engine(requests: int, **settings: Any) -> Any:
     rng = np.random.default_rng(0)
     tokens, logprobs = torch.randint(2, (config.max_tokens,)), -torch.rand(config.max_tokens)
     engine.sampler.draw = lambda logits, *_: (tokens[: len(logits)], logprobs[: len(logits)])
+    top = -torch.rand(config.max_tokens, top_logprobs), torch.randint(2, (config.max_tokens, top_logprobs))
+    engine.sampler._log_softmax = lambda logits, _: SimpleNamespace(
+        topk=lambda _: [table[: len(logits)] for table in top]
+    )
     if config.draft_tokens:
         runner = engine.runner
         runner.graphs = EmptyGraphs()
@@ -106,20 +111,20 @@ def _decoding_engine(requests: int, **settings: Any) -> Any:
         runner.graphs["accept", config.draft_tokens + 1].replay = lambda: accept(next(coins))
         choose = engine.context.draft_length.choose
         engine.context.draft_length.choose = lambda *load: max(choose(*load), config.draft_tokens)
+    sampling = SamplingParams(max_new_tokens=4000, ignore_eos=True, top_logprobs=top_logprobs, pack_top_logprobs=True)
     for number in range(requests):
         if number % 8 == 0:
             prompt = tuple(rng.integers(2, size=PROMPT_TOKENS).tolist())
-        engine.add(GenerationRequest(str(number), prompt, SamplingParams(max_new_tokens=4000, ignore_eos=True)))
+        engine.add(GenerationRequest(str(number), prompt, sampling))
     while engine.scheduler.waiting_request_ids:
         engine.step()
     return engine
 
 
 @patch.multiple(suffix_table, _class_maxima=NoKernel(), _learn=NoKernel(), _draft=NoKernel())
-def _compare(requests: int, steps: int) -> tuple[float, float]:
-    """Return the milliseconds per step without and with drafts. The engines take turns, so a busy machine slows both."""
-    drafting = dict(speculative_algorithm="ngram", sampling_noise="gumbel")
-    engines = _decoding_engine(requests), _decoding_engine(requests, **drafting)
+def compare(requests: int, steps: int, *settings: dict[str, Any]) -> tuple[float, float]:
+    """Return the milliseconds per step with each of two `settings`. The engines take turns, so a busy machine slows both."""
+    engines = [_decoding_engine(requests, **own) for own in settings]
     times: list[list[float]] = [[], []]
     for _round in range(11):
         for engine, own in zip(engines, times, strict=True):
@@ -137,7 +142,7 @@ def drafts(steps: int) -> dict[str, float]:
     figures = {}
     ratios = []
     for requests in (32, 256):
-        plain, drafted = _compare(requests, steps)
+        plain, drafted = compare(requests, steps, {}, DRAFTS)
         figures[f"step_ms_of_{requests}"] = round(plain, 3)
         figures[f"step_ms_of_{requests}_with_drafts"] = round(drafted, 3)
         ratios.append(drafted / plain)

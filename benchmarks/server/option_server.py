@@ -25,7 +25,6 @@ from megatron_rollout.driver.routers import Router
 from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.tokenization import ReasoningCounter
-from megatron_rollout.http.top_logprobs import PackedRow
 from megatron_rollout.nemo_rl.batches import batch_of, requests_of
 from megatron_rollout.rank.worker import RolloutWorker
 from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -34,7 +33,7 @@ from megatron_rollout.types import GenerationRequest, SamplingParams
 STEPS_PER_BATCH = 8
 #: The tokens that the model writes. Like those of real text, they repeat.
 WORDS = range(300, 4396)
-NUCLEUS_TOKENS = 32
+NUCLEUS_TOKENS, TOP_LOGPROBS = 32, 128
 _DETAILS = "top_logprobs", "packed_top_logprobs", "nucleus", "nucleus_logprobs", "nucleus_distributions"
 _WAIT_S = 300
 
@@ -48,7 +47,9 @@ class SamplingGpu(host.SimulatedGpu):
         self._sampler = sampler
         self._steps = 0
         shape = config.max_requests, NUCLEUS_TOKENS
-        self._top = torch.randint(WORDS.start, WORDS.stop, shape), -torch.rand(shape)
+        ids = WORDS.start + torch.rand(config.max_requests, len(WORDS)).topk(TOP_LOGPROBS).indices
+        self._top = ids, -5 - torch.rand(ids.shape)
+        self._within = -torch.rand(shape)
         self._nuclei = torch.ones(shape, dtype=torch.bool)
 
     def launch(self, batch: Any, samples: list[Any], version: int) -> Any:
@@ -72,11 +73,12 @@ class SamplingGpu(host.SimulatedGpu):
         tokens[:] = WORDS.start + tokens % len(WORDS)
         if (masks := self.constraints.masks(step)) is not None:
             _obey(tokens[-len(masks) :], masks.numpy())
-        if params.top_logprobs:
-            draws.top = self._top
+        if sampler._top:
+            draws.top_rows = sampler._top_rows
+            draws.top = tuple(table[: len(draws.top_rows), : sampler._top] for table in self._top)
         if params.return_nucleus:
             draws.kept = list(range(count)), self._nuclei[:count], draws.logprobs
-            draws.kept_logprobs = self._top[1][:count] if params.return_nucleus_distribution else None
+            draws.kept_logprobs = self._within[:count] if params.return_nucleus_distribution else None
         return step
 
 
@@ -184,7 +186,7 @@ class Server:
             """Do the same to the HTTP server's records, on its event loop, which may be sending events."""
             streams = [stream for _, post in self.loop._samples.values() for stream in getattr(post, "args", ())]
             text = self.engine.tokenizer.decode(ids) if streams else ""
-            tops = [PackedRow(row) for row in next(iter(self.engine._samples.values())).packed_top_logprobs[:1]]
+            tops = next(iter(self.engine._samples.values())).packed_top_logprobs[:1]
             for stream in streams:
                 stream.ids, stream.logprobs, stream.text, stream.offsets = list(ids), list(logprobs), text, None
                 stream.decoded_tokens = stream.sent_tokens = length

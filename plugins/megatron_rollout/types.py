@@ -304,7 +304,8 @@ class TokenDelta:
     weight_versions: tuple[tuple[int, int], ...] = ()
     nucleus: tuple[bytes, ...] = ()
     nucleus_logprobs: tuple[float, ...] = ()
-    packed_top_logprobs: tuple[bytes, ...] = ()  # As in `GenerationOutput`.
+    packed_top_logprobs: tuple[bytes, ...] = ()  # These two are as in `GenerationOutput`.
+    nucleus_distributions: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -407,6 +408,12 @@ class GenerationOutput:
     decode_s: float = field(default=0.0, compare=False)
     preemptions: int = field(default=0, compare=False)
     prompt_version: int | None = field(default=None, compare=False)
+
+
+def unpacked_top(row: bytes) -> Iterator[tuple[int, float]]:
+    """Yield the (token id, logprob) pairs of one entry of `GenerationOutput.packed_top_logprobs`."""
+    view, half = memoryview(row), len(row) // 2
+    return zip(view[:half].cast("i"), view[half:].cast("f"), strict=True)
 
 
 class ContextOverflow(ValueError):

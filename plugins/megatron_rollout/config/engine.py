@@ -223,6 +223,14 @@ class EngineConfig:
         only=("server",),
         exact=False,
     )
+    logprob_memory_gb: float = option(
+        16.0,
+        positive,
+        "--rollout-logprob-memory-gb",
+        "GiB of host memory for the top logprobs and nuclei of unfinished requests (default: 16). Beyond half, fewer run.",
+        only=("server", "launcher"),
+        exact=True,
+    )
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())

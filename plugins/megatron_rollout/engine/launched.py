@@ -89,7 +89,9 @@ def deliver_scores(step: Launched) -> list[Sample]:
     return failed
 
 
-def deliver(step: Launched, tokens: list[int], logprobs: list[float], *, finite: bool) -> list[tuple[int, Sample, int]]:
+def deliver(
+    step: Launched, tokens: list[int], logprobs: list[float], finite: bool, speculates: bool
+) -> list[tuple[int, Sample, int]]:
     """Append a finished step's tokens to the samples that need no per-token handling, and count their draft tokens.
 
     This fast path handles a request at a time, so that accepted draft tokens cost the host little.
@@ -99,11 +101,14 @@ def deliver(step: Launched, tokens: list[int], logprobs: list[float], *, finite:
         tokens: Its tokens, also those after rejected drafts.
         logprobs: Their logprobs.
         finite: Whether all of those are finite.
+        speculates: Whether the engine has speculative decoding, and so counts its steps.
 
     Returns:
         The remaining rows, which the caller must handle one by one, in the format of `Launched.rows`.
     """
-    batch, version = step.batch, step.version
+    batch, version, draws = step.batch, step.version, step.draws
+    assert draws is not None
+    top_count, tops = draws.packed_top
     drafts = batch.width - 1
     left: list[tuple[int, Sample, int]] = []
     starts = range(0, batch.decode_tokens, batch.width)
@@ -111,9 +116,10 @@ def deliver(step: Launched, tokens: list[int], logprobs: list[float], *, finite:
     for sample, launched_id, start, accepted in decoding:
         if sample.id != launched_id:
             continue
-        sample.decode_steps += 1
-        sample.drafted += drafts
-        sample.accepted += accepted
+        if speculates:
+            sample.decode_steps += 1
+            sample.drafted += drafts
+            sample.accepted += accepted
         end = start + accepted + 1
         new = tokens[start:end]
         if (
@@ -127,6 +133,11 @@ def deliver(step: Launched, tokens: list[int], logprobs: list[float], *, finite:
             sample.tokens += new
             sample.logprobs += logprobs[start:end]
             sample.remaining -= accepted + 1
+            if sample.packed_top_count == top_count:
+                sample.packed_top_logprobs += tops[start:end]
+            elif sample.packed_top_count:
+                for row in range(start, end):
+                    sample.append_details(draws, row)
         else:
             left += [(row, sample, launched_id) for row in range(start, end)]
     prefills = range(batch.decode_tokens, batch.scored_tokens)

@@ -31,7 +31,10 @@ class Sample:
     Attributes:
         seed: The seed whose random numbers begin at the response's first token.
         tokens: The prompt and the response so far.
-        needs_only_tokens: Whether a new token needs nothing but to be appended, and compared with the stop ids.
+        needs_only_tokens: Whether a new token needs nothing but to be appended with any packed top logprobs, and compared
+            with the stop ids.
+        packed_top_count: How many packed top logprobs this rank keeps for each token.
+        top_bytes: The host memory of one token's top logprobs.
         stop_search: The search for its stop strings, if it has any.
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
@@ -62,7 +65,10 @@ class Sample:
         self.stop_ids = frozenset((*(() if self.params.ignore_eos else eos_token_ids), *self.params.stop_token_ids))
         self.tokens = [*request.prompt_ids, *request.output_ids]
         params = self.params
-        self.needs_only_tokens = not (streams or params.stop or params.top_logprobs or params.return_nucleus)
+        self.packed_top_count = params.top_logprobs * params.pack_top_logprobs
+        self.top_bytes = params.top_logprobs * (8 if params.pack_top_logprobs else 120)
+        has_pairs = params.top_logprobs and not params.pack_top_logprobs
+        self.needs_only_tokens = not (streams or params.stop or has_pairs or params.return_nucleus)
         self.stop_search: StopSearch | None = None
         self.position_offset = position_offset(request.images)
         self.remaining = budget
@@ -80,7 +86,7 @@ class Sample:
         self.prompt_version: int | None = None
         self.added_at = time.monotonic()
         self.admitted_at = self.first_token_at = math.inf
-        self.preemptions = self._unsent = 0
+        self.preemptions = self._unsent = self._nucleus_bytes = 0
         self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
         self.done = self.stale = self.only_prefills = False
         self.id = self.arrival = self.due = -1
@@ -108,6 +114,11 @@ class Sample:
         return self.generated > len(self.request.output_ids)
 
     @property
+    def detail_bytes(self) -> int:
+        """The host memory of its top logprobs and nuclei. Every rank counts it, also one that does not keep them."""
+        return (self.generated - len(self.request.output_ids)) * self.top_bytes + self._nucleus_bytes
+
+    @property
     def needs_scores(self) -> bool:
         """Whether the request's prefill still has to compute its prompt logprobs."""
         return self.params.prompt_logprobs and not self.scores
@@ -128,13 +139,14 @@ class Sample:
     def append_details(self, draws: Draws, row: int) -> None:
         """Add the top logprobs and the nucleus of the newest token, as far as the request asks for them."""
         params = self.params
-        if params.top_logprobs and params.pack_top_logprobs:
+        if self.packed_top_count:
             self.packed_top_logprobs.append(draws.packed_top_logprobs(row, params.top_logprobs))
-        elif params.top_logprobs:
+        elif params.top_logprobs and not params.pack_top_logprobs:
             self.top_logprobs.append(draws.top_logprobs(row, params.top_logprobs))
         if params.return_nucleus:
             ids, renormalized = draws.nuclei[row]
             self.nucleus.append(ids)
+            self._nucleus_bytes += len(ids) * (1 + params.return_nucleus_distribution)
             self.nucleus_logprobs.append(renormalized)
         if params.return_nucleus_distribution:
             self.nucleus_distributions.append(draws.nucleus_distributions[row])
@@ -159,6 +171,7 @@ class Sample:
             nucleus=tuple(self.nucleus[newest]),
             nucleus_logprobs=tuple(self.nucleus_logprobs[newest]),
             packed_top_logprobs=tuple(self.packed_top_logprobs[newest]),
+            nucleus_distributions=tuple(self.nucleus_distributions[newest]),
         )
 
     def output(self, reason: str, matched: str | int | None, routed_experts: bytes | None) -> GenerationOutput:

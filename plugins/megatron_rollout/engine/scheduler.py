@@ -136,7 +136,7 @@ class Scheduler(DynamicInferenceEngine):
             if self.context.windows is not None:
                 self.context.windows.prefers_branches = self._turns.are_rewritten
         sample.due = arrival + min(sample.remaining, _HEAD_START)
-        self._enqueue(sample)
+        self.enqueue(sample)
 
     def end_turn(self, sample: Sample) -> None:
         """Record that a sample has finished, so that the next turn of its conversation can be recognized."""
@@ -150,7 +150,8 @@ class Scheduler(DynamicInferenceEngine):
         if context.snapshots is not None and self._turns.are_rewritten:
             context.snapshots.retire(hashes[len(prompt) // context.block_size_tokens :])
 
-    def _enqueue(self, sample: Sample) -> None:
+    def enqueue(self, sample: Sample) -> None:
+        """Queue a sample that `add` has seen, under a new id."""
         sample.id = next(self._ids) % 2**31
         sample.stale = False
         self.samples[sample.id] = sample
@@ -322,12 +323,20 @@ class Scheduler(DynamicInferenceEngine):
 
     def preempt(self, samples: list[Sample]) -> None:
         """Free the blocks of running samples and queue them again. A token still in flight is resampled later."""
+        self.set_aside(samples)
+        for sample in samples:
+            self.enqueue(sample)
+
+    def set_aside(self, samples: list[Sample]) -> None:
+        """Take waiting or running samples out of the scheduler, with their tokens, until `enqueue` brings them back."""
+        waiting = {sample for sample in samples if sample.id not in self.context.slots}
         self.remove(samples)
         for sample in samples:
-            self._on_preempt(sample)
+            sample.id = -1
+            if sample not in waiting:
+                self._on_preempt(sample)
             if sample.started:
                 sample.known_blocks = (len(sample.tokens) - 1) // self.context.block_size_tokens
-            self._enqueue(sample)
 
     def remove(self, samples: list[Sample]) -> None:
         """Remove waiting or running samples. Their full blocks stay in the prefix cache."""

@@ -11,6 +11,7 @@ import collections
 import contextlib
 import logging
 import math
+import struct
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -31,7 +32,6 @@ from megatron_rollout.http.in_flight import EVERYTHING, Abort, Call, InFlight
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.protocol import json_logprob
-from megatron_rollout.http.top_logprobs import PackedRow
 from megatron_rollout.model.hub import model_name
 from megatron_rollout.seeds import derive_seed
 from megatron_rollout.types import (
@@ -43,6 +43,7 @@ from megatron_rollout.types import (
     PromptScoring,
     SamplingParams,
     TokenDelta,
+    unpacked_top,
 )
 
 logger = logging.getLogger(__name__)
@@ -54,6 +55,14 @@ _PAUSE_PER_STREAM_S, _PAUSE_PER_REPEATED_TOKEN_S, _MAX_PAUSE_S = 8e-3, 2e-5, 10.
 _STEPPING_S = 0.5
 #: Request fields with these names are passed to the engine as they are.
 _SAMPLING = {field.name for field in fields(SamplingParams)}
+#: So many tokens of a finished sample are copied at a time.
+_TOKENS_AT_ONCE = 4096
+_MINUS_INFINITY = struct.pack("f", -math.inf)
+
+
+def _top_pairs(row: bytes) -> Iterator[tuple[int, float | None]]:
+    pairs = unpacked_top(row)
+    return ((token, json_logprob(value)) for token, value in pairs) if _MINUS_INFINITY in row else pairs
 
 
 @dataclass(eq=False)
@@ -63,7 +72,7 @@ class Sample:
     Attributes:
         index: The sample's position in the call.
         shown: The client's sampling fields, which also control detokenization.
-        ids, logprobs, tops: The id, logprob and top logprobs of each generated token.
+        ids, logprobs, tops: The id, logprob and packed top logprobs of each generated token.
         output: The engine's result, once the sample has finished.
         decoder: The incremental detokenizer of a streamed sample.
         offsets: Yields where each further token begins in the text, if the reply has that.
@@ -80,7 +89,7 @@ class Sample:
     shown: protocol.SamplingFields
     ids: list[int] = field(default_factory=list)
     logprobs: list[float | None] = field(default_factory=list)
-    tops: list[Iterable[tuple[int, float | None]]] = field(default_factory=list)
+    tops: list[bytes] = field(default_factory=list)
     text: str = ""
     output: GenerationOutput | None = None
     decoder: tokenization.TextStream | None = None
@@ -113,10 +122,13 @@ class Sample:
 
     def catch_up(self, output: GenerationOutput) -> Iterator[None]:
         """Copy the tokens that the sample still lacks from its final output. Yields between chunks, so others can run."""
-        count = 1 + 1024 // (1 + (self.request.sampling.top_logprobs if output.top_logprobs else 0))
-        for start in range(len(self.ids), len(output.output_ids), count):
-            self._extend([output], slice(start, start + count))
+        for start in range(len(self.ids), len(output.output_ids), _TOKENS_AT_ONCE):
+            self._extend([output], slice(start, start + _TOKENS_AT_ONCE))
             yield
+
+    def top_pairs(self, start: int) -> Iterator[Iterable[tuple[int, float | None]]]:
+        """Yield the (token id, logprob) pairs of each token from `start` on, ready for JSON."""
+        return map(_top_pairs, self.tops[start:])
 
     def decode(self) -> None:
         """Bring a streamed sample's tokens and text up to date, with all pending deltas at once."""
@@ -133,9 +145,7 @@ class Sample:
             self.ids += part.output_ids[span]
             logprobs = part.logprobs[span]
             self.logprobs += map(json_logprob, logprobs) if -math.inf in logprobs else logprobs
-            if part.top_logprobs:
-                self.tops += [[(token, json_logprob(value)) for token, value in top] for top in part.top_logprobs[span]]
-            self.tops += map(PackedRow, part.packed_top_logprobs[span])
+            self.tops += part.packed_top_logprobs[span]
             if part.weight_versions:
                 self.version = part.weight_versions[-1][1]
             if part.nucleus:

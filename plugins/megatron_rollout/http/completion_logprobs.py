@@ -18,8 +18,8 @@ def completion_logprobs(tokens: TokenText, sample: Sample, top_k: int, echo: str
     """Build the columns for the tokens that have not been sent yet. With `echo`, the prompt's text, they begin with its."""
     start, hidden = sample.sent_tokens, tokens.special if sample.shown.skip_special_tokens else frozenset()
     ids, logprobs = sample.ids[start:], sample.logprobs[start:]
-    tops: Iterable[Row] = sample.tops[start:]
-    has_tops = bool(tops)
+    tops: Iterable[Row] = sample.top_pairs(start)
+    has_tops = len(sample.tops) > start
     if sample.decoder is None and sample.output is not None:
         shown = shown_ids(ids, sample.output.matched_stop, sample.shown)
         sample.offsets = chain(_offsets(_decoded_bytes(tokens, shown, hidden)), [len(sample.text)])

@@ -12,7 +12,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.engine.counters import Counters
-from megatron_rollout.http.top_logprobs import with_unpacked_tops
 from megatron_rollout.runtime.fault_injection import fault_point
 from megatron_rollout.types import (
     DraftCounts,
@@ -21,6 +20,7 @@ from megatron_rollout.types import (
     PrefillCounts,
     SamplingParams,
     TokenDelta,
+    unpacked_top,
 )
 
 if TYPE_CHECKING:
@@ -70,6 +70,11 @@ class EngineStatus:
     def kv_usage(self) -> float:
         """The fraction of the KV cache in use, in [0, 1]."""
         return self.used_tokens / self.kv_capacity_tokens if self.kv_capacity_tokens else 0.0
+
+
+def _with_unpacked_tops(output: GenerationOutput) -> GenerationOutput:
+    rows = tuple(tuple(unpacked_top(row)) for row in output.packed_top_logprobs)
+    return replace(output, top_logprobs=rows) if rows else output
 
 
 class LeaderClient:
@@ -140,7 +145,7 @@ class LeaderClient:
         with self._lock:
             self._captures_media = media
             captured, self._captured = self._captured, collections.deque(maxlen=CAPTURED)
-        return [with_unpacked_tops(output) for output in captured or ()]
+        return [_with_unpacked_tops(output) for output in captured or ()]
 
     def abort(self, request_id: str | None) -> None:
         """Abort one sample, or all for None. Each resolves with its partial response. Unknown ids are ignored."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, repeat
 from typing import Annotated, Any, Literal
 
+import numpy as np
 from pydantic import AfterValidator, Field
 
 from megatron_rollout.http.calls import Sample
@@ -162,7 +163,7 @@ def logprob_fields(
         fields |= {} if output is None else _packed_top_fields(output, asked)
     elif asked.top_logprobs_num:
         fields |= _per_token(
-            sample, "output_top_logprobs", lambda start: (entries(top, texts) for top in sample.tops[start:])
+            sample, "output_top_logprobs", lambda start: (entries(top, texts) for top in sample.top_pairs(start))
         )
     if output is not None:
         fields |= lazy_prompt_fields(output, sampling.prompt_scoring, asked, texts)
@@ -257,17 +258,27 @@ def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[s
 
     They have SGLang's flat format if the request asks for it, and slime's format otherwise.
     """
-    top_k = asked.top_logprobs_num
-    shape = len(output.packed_top_logprobs), top_k
-    ids = joined(row[: 4 * top_k] for row in output.packed_top_logprobs)
-    logprobs = joined(row[4 * top_k :] for row in output.packed_top_logprobs)
-    if asked.return_flat_raw_output_top_logprobs:
-        return _flat_table("output", ids, logprobs, shape, 0, asked.return_flat_raw_top_logprobs_b64)
+    rows, top_k = output.packed_top_logprobs, asked.top_logprobs_num
+    if not asked.return_flat_raw_output_top_logprobs:
+        return lazy_top_k_fields(rows, top_k)
+    ids, logprobs = (_column(rows, top_k, column) for column in range(2))
+    return _flat_table("output", ids, logprobs, (len(rows), top_k), 0, asked.return_flat_raw_top_logprobs_b64)
+
+
+def lazy_top_k_fields(rows: Sequence[bytes], top_k: int) -> dict[str, Any]:
+    """Return packed top logprobs in slime's format: the ids and the logprobs as base64 of two arrays, and their shape."""
     return {
-        "output_topk_token_ids": Base64(ids),
-        "output_topk_log_probs": Base64(logprobs),
-        "output_topk_shape": shape,
+        "output_topk_token_ids": Base64(_column(rows, top_k, 0)),
+        "output_topk_log_probs": Base64(_column(rows, top_k, 1)),
+        "output_topk_shape": (len(rows), top_k),
     }
+
+
+def _column(rows: Sequence[bytes], top_k: int, column: int) -> Iterator[bytes]:
+    """Yield the ids (column 0) or the logprobs (column 1) of packed rows, in pieces that `Base64` encodes at once."""
+    count = 3 * max(1, (1 << 14) // top_k)  # A multiple of three bytes leaves nothing to carry over.
+    for start in range(0, len(rows), count):
+        yield np.frombuffer(b"".join(rows[start : start + count]), np.int32).reshape(-1, 2, top_k)[:, column].tobytes()
 
 
 def _final_mask_fields(output: GenerationOutput, asked: SamplerFields) -> dict[str, Any]:

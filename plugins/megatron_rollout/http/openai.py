@@ -409,7 +409,7 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
     choice: dict[str, Any] = {"delta" if body.stream else "message": message}
     if body.logprobs and (start < len(sample.ids) or not body.stream):
         is_nested = body.top_logprobs and not body.return_flat_raw_output_top_logprobs
-        tops = sample.tops[start:] if is_nested else repeat(())
+        tops = sample.top_pairs(start) if is_nested else repeat(())
         content = Rows(
             {**entry(token, logprob), "top_logprobs": [entry(*candidate) for candidate in top]}
             for token, logprob, top in zip(sample.ids[start:], sample.logprobs[start:], tops, strict=False)

@@ -12,8 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend
-from megatron_rollout.http.encoding import Base64, packed
-from megatron_rollout.http.logprobs import lazy_top_p_fields
+from megatron_rollout.http.encoding import Base64, joined, packed
+from megatron_rollout.http.logprobs import lazy_top_k_fields, lazy_top_p_fields
 from megatron_rollout.http.protocol import RequestModel
 from megatron_rollout.types import TokenDelta
 
@@ -40,7 +40,7 @@ async def partial_responses(frontend: Frontend, request: Request) -> Response:
 
 
 def _entry(frontend: Frontend, arrival: int, start: int, delta: TokenDelta) -> dict[str, Any]:
-    entry = {
+    entry: dict[str, Any] = {
         "arrival": arrival,
         "start": start,
         "output_ids": Base64(packed("i", delta.output_ids)),
@@ -50,4 +50,8 @@ def _entry(frontend: Frontend, arrival: int, start: int, delta: TokenDelta) -> d
             delta.weight_versions[-1][1] if delta.weight_versions else None
         ),
     }
+    if tops := delta.packed_top_logprobs:
+        entry |= lazy_top_k_fields(tops, len(tops[0]) // 8)
+    if delta.nucleus_distributions:
+        entry["top_p_log_probs"] = Base64(joined(delta.nucleus_distributions))
     return entry | lazy_top_p_fields(list(delta.nucleus)) if delta.nucleus else entry

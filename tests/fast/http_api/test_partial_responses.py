@@ -1,5 +1,6 @@
 """A client's copy from `/partial_responses` equals what an abort would have returned. The engine is real."""
 
+from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,6 +9,51 @@ from dist_utils import wait_for
 from trainer_hooks.frameworks.servers.partial_response import known, updated
 
 TOP_P = {"top_p": 0.8, "custom_params": {"return_top_p_token_ids": True}}
+
+
+def _poll_centering(rank, world, checkpoint, fields):
+    from megatron_ranks import build_rank, end, start_loop
+    from starlette.testclient import TestClient
+
+    from megatron_rollout.distributed.ports import FrontendSettings
+    from megatron_rollout.http.app import build_app
+    from megatron_rollout.http.leader import LeaderClient
+
+    rollout = build_rank(checkpoint)
+    rollout.paused = True
+    rollout.do_steps = lambda count: [rollout.engine.step() for _ in range(count)] and None
+    loop = start_loop(rollout)
+    app = build_app(LeaderClient(loop), FrontendSettings(score_centering=True))
+    with TestClient(app) as http, ThreadPoolExecutor() as pool:
+        reply = pool.submit(
+            http.post, "/generate", json={"rid": "a", "input_ids": [3], "return_logprob": True} | fields
+        )
+        wait_for(lambda: http.post("/partial_responses").json())
+        entries = []
+        for start in (0, 3):
+            loop.call("steps", count=3).result(60)
+            entries.append(http.post("/partial_responses", json={"known": {"a": [0, start]}}).json()["a"])
+        http.post("/abort_request", json={"rid": "a"})
+        meta = reply.result(60).json()["meta_info"]
+    end(loop)
+    return entries, meta
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("fields", "names"),
+    [
+        (
+            {"top_logprobs_num": 5, "sampling_params": {"ignore_eos": True}},
+            "output_topk_token_ids output_topk_log_probs",
+        ),
+        ({"sampling_params": TOP_P | {"ignore_eos": True}}, "top_p_token_ids top_p_log_probs"),
+    ],
+)
+def test_the_entries_have_the_arrays_of_score_centering(one_rank, checkpoints, fields, names):
+    [(entries, meta)] = one_rank.run(_poll_centering, str(checkpoints["llama"]), fields)
+    for name in names.split():
+        assert b"".join(b64decode(entry[name]) for entry in entries) == b64decode(meta[name]) != b""
 
 
 def _poll_and_abort(rank, world, checkpoint, sampling):

@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import hashlib
 import queue
+import struct
 import threading
 import time
 from array import array
@@ -88,7 +89,7 @@ def draw(prompt_ids: tuple[int, ...], seed: int | None, position: int, vocab: in
     """Return the (token, logprob) that the fake engine samples at a position. The token is never EOS."""
     digest = hashlib.blake2b(f"{prompt_ids}/{seed}/{position}".encode(), digest_size=8).digest()
     number = int.from_bytes(digest, "big")
-    return len(SPECIALS) + number % (vocab - len(SPECIALS)), -((number >> 32) % 5000) / 1000 - 0.001
+    return len(SPECIALS) + number % (vocab - len(SPECIALS)), -((number >> 32) % 5000 + 1) / 1024
 
 
 class FakeEngine:
@@ -287,7 +288,11 @@ class FakeEngine:
             logprobs = self._logprobs(run)[-len(new) :]
             run.on_delta(
                 TokenDelta(
-                    run.request.request_id, tuple(new), logprobs, self._tops(run)[-len(new) :], **self._nuclei(run, new)
+                    run.request.request_id,
+                    tuple(new),
+                    logprobs,
+                    packed_top_logprobs=self._tops(run)[-len(new) :],
+                    **self._nuclei(run, new),
                 )
             )
         if finish:
@@ -308,12 +313,13 @@ class FakeEngine:
         count = run.request.sampling.top_logprobs
         if not count:
             return ()
-        if self.tops is not None:
-            return (self.tops[:count],) * len(run.ids)
-        return tuple(
-            ((token, logprob), *((other, logprob - other) for other in range(3, 2 + count)))
+        rows = (
+            self.tops[:count]
+            if self.tops
+            else ((token, logprob), *((other, logprob - other) for other in range(3, 2 + count)))
             for token, logprob in zip(run.ids, self._logprobs(run), strict=True)
         )
+        return tuple(struct.pack(f"{len(row)}i{len(row)}f", *(pair[i] for i in (0, 1) for pair in row)) for row in rows)
 
     def _nuclei(self, run, tokens):
         """A token's nucleus is itself and the first `token % 3` ids."""
@@ -341,7 +347,8 @@ class FakeEngine:
         experts = array("i", range(tokens * 2 * 3)).tobytes() if self.return_routed_experts else None
         output = GenerationOutput(
             run.request.request_id, prompt, tuple(run.ids), self._logprobs(run), reason, matched, tuple(run.spans),
-            self._tops(run), scores, cached_tokens=1, routed_experts=experts, **self._nuclei(run, run.ids),
+            (), scores, cached_tokens=1, packed_top_logprobs=self._tops(run),
+            routed_experts=experts, **self._nuclei(run, run.ids),
             **self._prompt_tables(run.request),
         )  # fmt: skip
         run.future.set_result(output)

@@ -41,35 +41,37 @@ class Draws:
     wide_top: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
     @functools.cached_property
-    def _top_bytes(self) -> tuple[bytes, bytes, int]:
-        """The ids and logprobs of `top`, and the size of a row. Bytes are sliced far faster than arrays."""
-        assert self.top is not None
-        return *_top_as_bytes(*self.top), 4 * self.top[0].shape[1]
+    def packed_top(self) -> tuple[int, list[bytes]]:
+        """The width of `top`, or -1 without it, and each row of the batch as `packed_top_logprobs` returns it."""
+        if self.top is None:
+            return -1, []
+        rows = _packed_rows(*self.top)
+        if self.top_rows is not None and len(rows) < len(self.tokens):
+            rows, packed = [b""] * len(self.tokens), rows
+            for row, index in self.top_rows.items():
+                rows[row] = packed[index]
+        return self.top[0].shape[1], rows
 
     @functools.cached_property
     def _top_pairs(self) -> tuple[bytes, int]:
-        """The same with each id before its logprob."""
+        """The rows of `top` with each id before its logprob, and the size of a row. Bytes are sliced faster than arrays."""
         assert self.top is not None
         return _top_as_pairs(*self.top), _PAIR.size * self.top[0].shape[1]
-
-    def _span(self, row: int, length: int, size: int) -> slice:
-        start = size * (row if self.top_rows is None else self.top_rows[row])
-        return slice(start, start + min(length, size))
 
     def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
         """Return (token id, logprob) for the `count` most likely tokens of a row."""
         if row in self.wide_top:
             return tuple(_PAIR.iter_unpack(_top_as_pairs(*(part[:count] for part in self.wide_top[row]))))
         pairs, size = self._top_pairs
-        return tuple(_PAIR.iter_unpack(pairs[self._span(row, _PAIR.size * count, size)]))
+        start = size * (row if self.top_rows is None else self.top_rows[row])
+        return tuple(_PAIR.iter_unpack(pairs[start : start + min(_PAIR.size * count, size)]))
 
     def packed_top_logprobs(self, row: int, count: int) -> bytes:
         """Return a row's `count` most likely tokens as bytes: their int32 ids, followed by their float32 logprobs."""
         if row in self.wide_top:
-            return b"".join(_top_as_bytes(*(part[:count] for part in self.wide_top[row])))
-        ids, logprobs, size = self._top_bytes
-        span = self._span(row, 4 * count, size)
-        return ids[span] + logprobs[span]
+            return _packed_rows(*(part[None, :count] for part in self.wide_top[row]))[0]
+        width, rows = self.packed_top
+        return rows[row] if count == width else rows[row][: 4 * count] + rows[row][4 * width : 4 * (width + count)]
 
     @property
     def nuclei(self) -> dict[int, tuple[bytes, float]]:
@@ -108,8 +110,10 @@ class Draws:
             self.kept = self.kept_logprobs = None
 
 
-def _top_as_bytes(ids: Tensor, logprobs: Tensor) -> tuple[bytes, bytes]:
-    return ids.numpy().astype(np.int32).tobytes(), logprobs.numpy().tobytes()
+def _packed_rows(ids: Tensor, logprobs: Tensor) -> list[bytes]:
+    """Return each row's int32 ids and float32 logprobs as bytes, without running Python code for each row."""
+    table = np.concatenate((ids.numpy(), logprobs.numpy().view(np.int32)), 1, dtype=np.int32)
+    return table.view(f"V{table[0].nbytes}")[:, 0].tolist()
 
 
 def _top_as_pairs(ids: Tensor, logprobs: Tensor) -> bytes:
