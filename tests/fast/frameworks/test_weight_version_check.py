@@ -11,6 +11,7 @@ from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.trainer.rollout import mask_stale
 
 PLAIN = dict(
+    rollout_backend="sglang",
     rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
     data_source_path="slime.rollout.data_source.RolloutDataSourceWithBuffer",
 )
@@ -48,6 +49,12 @@ def test_a_whole_rollout_of_the_initial_weights_is_masked():
 )
 def test_kept_and_foreign_samples_are_trained_but_not_those_of_a_new_server(option):
     assert masked(check_with(**option), ["1 2 3", "1", "17", "default", "0"]) == ["0"]
+
+
+def test_our_servers_report_their_initial_weights_as_default():
+    ours = dict(rollout_backend="megatron", partial_rollout=True)
+    assert masked(check_with(**ours), ["2 3", "default", "2 default"]) == ["default", "2 default"]
+    assert masked(check_with(**ours), ["default"], has_restarted=False) == []
 
 
 def test_initial_weights_that_are_not_ours_are_trained():

@@ -352,8 +352,10 @@ class WeightUpdate:
             for number, handle in live.items():
                 with suppress(ray.exceptions.RayError):  # The next call to the server reports its death.
                     asked = handle.check_weights.remote(action="checksum")
-                    checksums = ray.get(asked, timeout=self._cells.timeouts.progress_s)["checksums"]
-                    log("weights", side="rollout", cell=number, model="actor", checksum=combined(checksums))
+                    reply = ray.get(asked, timeout=self._cells.timeouts.progress_s)
+                    unsent = set(reply.get("optional", ())) - checksums.keys()  # Such as a frozen vision encoder's.
+                    served = {name: value for name, value in reply["checksums"].items() if name not in unsent}
+                    log("weights", side="rollout", cell=number, model="actor", checksum=combined(served))
         cause = {} if error is None else {"cause": first_line(error)}
         for number in live:
             log("refit", trainer_cell=cell, rollout_cell=number, ok=error is None, **cause)

@@ -45,7 +45,6 @@ RULES: dict[str, list[Rule]] = {
         Rule("--use-output-store", "the servers return all outputs inline; leave it out"),
         Rule("--rollout-routed-expert-format", "cells keep experts in bfloat16; leave it out"),
         Rule("--multi-lora", "a cell serves one adapter; train one at a time", when=_sends_adapter),
-        Rule("--check-lora-weight-equal", "the servers have no adapter checksums; leave it out", when=_sends_adapter),
     ],
     CELLS: [
         Rule(

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
+from megatron_rollout.refit.version_labels import DEFAULT_LABEL
 from trainer_hooks.audit.staleness import find_stale, is_allowed
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
@@ -50,6 +51,8 @@ class VersionCheck:
         )
         self._allows_initial = serves_frozen_models
         self._labels_agree = False
+        # SGLang keeps this label through updates that bring only an adapter, so there it does not mean the initial weights.
+        self._numbers = {DEFAULT_LABEL: "0"} if options.rollout_backend == "megatron" else {}
 
     def check(self, samples: Iterable[object], first: int, last: int, has_restarted: bool) -> dict[str, object]:
         """Check one rollout, and return the fields of its `weight_versions` event.
@@ -60,7 +63,7 @@ class VersionCheck:
             has_restarted: Whether a server has been restarted. Before that, none of ours can have its initial weights.
         """
         flat = list(flattened(samples))
-        versions = [set(map(str, sample.weight_versions)) for sample in flat]
+        versions = [{self._numbers.get(label, label) for label in map(str, sample.weight_versions)} for sample in flat]
         seen = set().union(*versions)
         # Versions are compared only once the servers are seen to label their replies with our version numbers.
         self._labels_agree |= any(is_allowed(version, max(first, 1), last) for version in seen)
