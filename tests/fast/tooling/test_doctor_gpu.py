@@ -126,7 +126,7 @@ WRONG_OUTPUTS = {
     "top logprobs": ("engine/sampler/sampler.py", "to_host(torch.cat(values))", "to_host(torch.cat(values) - 1)"),
     "nuclei": ("engine/sampler/draws.py", ".add_(within[:, None])", ""),
     "routed experts": ("engine/runner.py", ".index_select(1, layers)", ".index_select(1, layers).flip(0)"),
-    "grammar": ("engine/grammar/constraints.py", "constraint.advance(tokens[row])", "pass"),
+    "grammar": ("engine/grammar/constraints.py", "response.advance(tokens[row])", "pass"),
 }
 
 

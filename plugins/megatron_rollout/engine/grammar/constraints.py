@@ -128,14 +128,14 @@ def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[in
     """Write the mask of each response's next token into its row of `masks`."""
     from llguidance.numpy import fill_next_token_bitmask_par
 
-    pairs = list(zip(responses, rows, strict=True))
-    if matchers := [(response.matcher, row) for response, row in pairs if response.matcher is not None]:
+    if matchers := [(response.matcher, row) for response, row in zip(responses, rows, strict=True) if response.matcher]:
         fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
     if len(matchers) < len(rows):
-        masks[[row for response, row in pairs if response.matcher is None]] = 0xFF
+        masks[[row for response, row in zip(responses, rows, strict=True) if response.matcher is None]] = 0xFF
     data, size = masks.reshape(-1).data, masks.shape[1]
-    for response, row in pairs:
-        response.complete(data[row * size : (row + 1) * size])
+    for response, row in zip(responses, rows, strict=True):
+        if (matcher := response.answer_matcher) is None or matcher.is_stopped() or response.error:
+            response.complete(data[row * size : (row + 1) * size])
 
 
 def _fill_after_drafts(masks: np.ndarray, responses: list[ConstrainedResponse], drafts: np.ndarray) -> None:

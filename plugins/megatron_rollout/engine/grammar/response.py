@@ -52,6 +52,7 @@ class ConstrainedResponse:
 
     Attributes:
         matcher: The matcher that gives the initial mask of the next token, or None if no grammar applies to that token.
+        answer_matcher: The same once the answer has begun. Until it stops, its masks need no `complete`.
         error: Why the grammar has failed, if it has.
     """
 
@@ -78,6 +79,7 @@ class ConstrainedResponse:
         self._may_think, self._is_thinking = phase is _Phase.MAY_THINK, phase is _Phase.THINKING
         self._is_answering = phase is _Phase.ANSWERING
         self.matcher = None if phase is _Phase.ENDED or (self._is_thinking and self._waits) else state
+        self.answer_matcher = state if self._is_answering else None
 
     @property
     def position(self) -> Position:

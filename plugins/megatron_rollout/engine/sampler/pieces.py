@@ -63,8 +63,10 @@ class Filters:
         def upload(values: Sequence[object], dtype: torch.dtype = torch.long) -> Tensor:
             return to_device(torch.tensor(values, dtype=dtype), device)
 
-        tokens, biases = (np.concatenate(column) for column in zip(*(p.biases.columns for p in requests), strict=True))
-        rows = np.arange(len(requests)).repeat([len(params.logit_bias) for params in requests])
+        biased = {row: params.biases.columns for row, params in enumerate(requests) if params.logit_bias}
+        biased = biased or {0: requests[0].biases.columns}
+        tokens, biases = (np.concatenate(column) for column in zip(*biased.values(), strict=True))
+        rows = np.repeat(list(biased), [len(ids) for ids, _ in biased.values()])
         floors = [math.log(params.min_p) if params.min_p else -math.inf for params in requests]
         self._mask_rows = upload(mask_rows)
         self._bits = upload([1 << bit for bit in range(8)], torch.uint8)
