@@ -1,8 +1,8 @@
 """The `drafts` workload of `bench_host.py`: the host's time per decode step, with and without drafts.
 
 It runs the real engine and runner, because drafts add most of their work there. What a GPU would run in CUDA graphs or in
-Triton kernels is left out, and a coin accepts the drafts. All other torch operations run on the CPU, with a
-vocabulary so small that their time stands for that of launching them.
+Triton kernels is left out, as is the search for top logprobs, and a coin accepts the drafts. All other torch operations
+run on the CPU, with a vocabulary so small that their time stands for that of launching them.
 """
 
 from __future__ import annotations
@@ -97,10 +97,8 @@ def _decoding_engine(requests: int, top_logprobs: int = 0, **settings: Any) -> A
     rng = np.random.default_rng(0)
     tokens, logprobs = torch.randint(2, (config.max_tokens,)), -torch.rand(config.max_tokens)
     engine.sampler.draw = lambda logits, *_: (tokens[: len(logits)], logprobs[: len(logits)])
-    top = -torch.rand(config.max_tokens, top_logprobs), torch.randint(2, (config.max_tokens, top_logprobs))
-    engine.sampler._log_softmax = lambda logits, _: SimpleNamespace(
-        topk=lambda _: [table[: len(logits)] for table in top]
-    )
+    top = torch.zeros(config.max_tokens, 2, top_logprobs, dtype=torch.int32)
+    engine.sampler._shared_top = lambda logits: top[: len(logits)]
     if config.draft_tokens:
         runner = engine.runner
         runner.graphs = EmptyGraphs()

@@ -48,7 +48,7 @@ class SamplingGpu(host.SimulatedGpu):
         self._steps = 0
         shape = config.max_requests, NUCLEUS_TOKENS
         ids = WORDS.start + torch.rand(config.max_requests, len(WORDS)).topk(TOP_LOGPROBS).indices
-        self._top = ids, -5 - torch.rand(ids.shape)
+        self._top = torch.stack((ids.int(), (-5 - torch.rand(ids.shape)).view(torch.int32)), 1)
         self._within = -torch.rand(shape)
         self._nuclei = torch.ones(shape, dtype=torch.bool)
 
@@ -75,7 +75,7 @@ class SamplingGpu(host.SimulatedGpu):
             _obey(tokens[-len(masks) :], masks.numpy())
         if sampler._top:
             draws.top_rows = sampler._top_rows
-            draws.top = tuple(table[: len(draws.top_rows), : sampler._top] for table in self._top)
+            draws.top = self._top[: len(draws.top_rows), :, : sampler._top].contiguous()
         if params.return_nucleus:
             draws.kept = list(range(count)), self._nuclei[:count], draws.logprobs
             draws.kept_logprobs = self._within[:count] if params.return_nucleus_distribution else None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import math
+from array import array
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
@@ -412,8 +413,7 @@ class GenerationOutput:
 
 def unpacked_top(row: bytes) -> Iterator[tuple[int, float]]:
     """Yield the (token id, logprob) pairs of one entry of `GenerationOutput.packed_top_logprobs`."""
-    view, half = memoryview(row), len(row) // 2
-    return zip(view[:half].cast("i"), view[half:].cast("f"), strict=True)
+    return zip(array("i", row[: len(row) // 2]), array("f", row[len(row) // 2 :]), strict=True)
 
 
 class ContextOverflow(ValueError):

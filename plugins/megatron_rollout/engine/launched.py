@@ -50,12 +50,17 @@ class Launched:
         """Return (row, sample, sample's id) for each row of `draws`, except for rows after a rejected draft token."""
         if self.accepted is None:
             return zip(range(len(self.ids)), self.samples, self.ids, strict=True)
-        batch = self.batch
+        batch, valid = self.batch, self.used_rows()
         owners = np.append(np.arange(batch.decoding).repeat(batch.width), np.arange(batch.decoding, batch.sampling))
-        valid = np.ones(len(owners), bool)
-        valid[: batch.decode_tokens] = (np.arange(batch.width) <= self.accepted.numpy()[:, None]).ravel()
         rows = zip(np.flatnonzero(valid).tolist(), owners[valid].tolist(), strict=True)
         return [(row, self.samples[owner], self.ids[owner]) for row, owner in rows]
+
+    def used_rows(self) -> np.ndarray:
+        """Return whether each row of `draws` follows only accepted draft tokens."""
+        batch = self.batch
+        used = np.ones(batch.scored_tokens, bool)
+        used[: batch.decode_tokens] = (np.arange(batch.width) <= accepted_drafts(self)[:, None]).ravel()
+        return used
 
 
 def accepted_drafts(step: Launched) -> np.ndarray:
@@ -108,6 +113,8 @@ def deliver(
     """
     batch, version, draws = step.batch, step.version, step.draws
     assert draws is not None
+    if draws.top is not None and batch.width > 1:
+        draws.used = step.used_rows()
     top_count, tops = draws.packed_top
     drafts = batch.width - 1
     left: list[tuple[int, Sample, int]] = []

@@ -13,7 +13,7 @@ def _errors(rank, world, path, options):
 
 
 @pytest.mark.parametrize(
-    ("family", "options"), [("qwen3", dict(tp=2, adapter=True)), ("qwen3", dict(pp=2)), ("gemma2", dict(tp=2))]
+    ("family", "options"), [("qwen3", dict(tp=2, adapter=True)), ("qwen3", dict(pp=2)), ("gemma4_text", dict(tp=2))]
 )
 def test_the_logits_are_not_rounded(two_ranks, tmp_path, family, options):
     path = model_with_large_logits(family, tmp_path)

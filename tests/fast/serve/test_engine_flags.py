@@ -63,7 +63,7 @@ def test_each_field_declares_whether_true_on_policy_accepts_it():
 def test_true_on_policy_accepts_the_flags_that_cannot_change_a_logprob(checkpoints, flag):
     words, expected = (["triton"], {flag.sets: "triton"}) if flag.sets == "attention_backend" else example(flag)
     words = ["--true-on-policy", flag.name, *words]
-    if flag.sets in ("return_indexer_topk", "kv_cache_dtype", "prefix_cache_versions"):
+    if flag.sets in ("return_indexer_topk", "kv_cache_dtype", "prefix_cache_versions", "fp32_lm_head"):
         with pytest.raises(ConfigError):
             engine_of("server", words, checkpoints["qwen3"])
         return

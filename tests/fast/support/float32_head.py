@@ -16,7 +16,7 @@ def model_with_large_logits(family, directory):
     weights = load_file(path / "model.safetensors")
     for name, weight in weights.items():
         weight *= 0 if name.endswith(("o_proj.weight", "down_proj.weight")) else 1
-    weights["model.norm.weight"].fill_(0 if family.startswith("gemma") else 1)
+    weights["model.norm.weight"].fill_(1)
     weights["lm_head.weight"] *= 0.5 / weights["lm_head.weight"].std()
     save_file(weights, path / "model.safetensors", {"format": "pt"})
     return str(path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import struct
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -13,8 +12,7 @@ from torch import Tensor
 
 from megatron_rollout.engine.sampler.memory import rows_at_once
 from megatron_rollout.runtime.device import to_host
-
-_PAIR = struct.Struct("if")
+from megatron_rollout.types import unpacked_top
 
 
 @dataclass
@@ -24,20 +22,22 @@ class Draws:
     Attributes:
         tokens: [n], on the host.
         logprobs: [n], on the host.
-        top: The ids and the logprobs of the likeliest tokens, [rows, most requested], on the host.
+        top: int32 [rows, 2, most requested], on the host: the likeliest tokens, and the bits of their float32 logprobs.
         kept: The rows that return their nucleus, its mask [rows, vocabulary] on the device, and the logprobs of their
             tokens within their nuclei, [n], on the host.
         kept_logprobs: The logprobs within those nuclei, [rows, vocabulary] on the device, if a row asks for them.
-        top_rows: The index in `top` of each row that is in it. By default, all are.
+        top_rows: The rows that are in `top`. By default, all are.
+        used: Whether each row's token follows only accepted draft tokens. By default, all do. No other row is read.
         wide_top: The ids and logprobs of each row that asks for too many to be in `top`.
     """
 
     tokens: Tensor
     logprobs: Tensor
-    top: tuple[Tensor, Tensor] | None = None
+    top: Tensor | None = None
     kept: tuple[list[int], Tensor, Tensor] | None = None
     kept_logprobs: Tensor | None = None
-    top_rows: dict[int, int] | None = None
+    top_rows: np.ndarray | None = None
+    used: np.ndarray | None = None
     wide_top: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
     @functools.cached_property
@@ -45,33 +45,27 @@ class Draws:
         """The width of `top`, or -1 without it, and each row of the batch as `packed_top_logprobs` returns it."""
         if self.top is None:
             return -1, []
-        rows = _packed_rows(*self.top)
-        if self.top_rows is not None and len(rows) < len(self.tokens):
-            rows, packed = [b""] * len(self.tokens), rows
-            for row, index in self.top_rows.items():
-                rows[row] = packed[index]
-        return self.top[0].shape[1], rows
-
-    @functools.cached_property
-    def _top_pairs(self) -> tuple[bytes, int]:
-        """The rows of `top` with each id before its logprob, and the size of a row. Bytes are sliced faster than arrays."""
-        assert self.top is not None
-        return _top_as_pairs(*self.top), _PAIR.size * self.top[0].shape[1]
+        table = self.top.numpy()
+        packed = table.reshape(len(table), -1).view(f"V{table[0].nbytes}")[:, 0]  # numpy converts these items to bytes.
+        if self.used is None and len(table) == len(self.tokens):
+            return table.shape[2], packed.tolist()
+        rows = np.arange(len(table)) if self.top_rows is None else self.top_rows
+        used = slice(None) if self.used is None else self.used[rows]
+        by_row = np.empty(len(self.tokens), object)
+        by_row[rows[used]] = packed[used].astype(object)
+        return table.shape[2], by_row.tolist()
 
     def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
         """Return (token id, logprob) for the `count` most likely tokens of a row."""
-        if row in self.wide_top:
-            return tuple(_PAIR.iter_unpack(_top_as_pairs(*(part[:count] for part in self.wide_top[row]))))
-        pairs, size = self._top_pairs
-        start = size * (row if self.top_rows is None else self.top_rows[row])
-        return tuple(_PAIR.iter_unpack(pairs[start : start + min(_PAIR.size * count, size)]))
+        return tuple(unpacked_top(self.packed_top_logprobs(row, count)))
 
     def packed_top_logprobs(self, row: int, count: int) -> bytes:
         """Return a row's `count` most likely tokens as bytes: their int32 ids, followed by their float32 logprobs."""
         if row in self.wide_top:
-            return _packed_rows(*(part[None, :count] for part in self.wide_top[row]))[0]
+            ids, logprobs = (part[:count].numpy() for part in self.wide_top[row])
+            return ids.astype(np.int32).tobytes() + logprobs.tobytes()
         width, rows = self.packed_top
-        return rows[row] if count == width else rows[row][: 4 * count] + rows[row][4 * width : 4 * (width + count)]
+        return rows[row] if count >= width else rows[row][: 4 * count] + rows[row][4 * width : 4 * (width + count)]
 
     @property
     def nuclei(self) -> dict[int, tuple[bytes, float]]:
@@ -108,16 +102,6 @@ class Draws:
         """Copy the nuclei (the tokens that top-k and top-p have kept) to the host now, and free their device memory."""
         if self.nuclei:
             self.kept = self.kept_logprobs = None
-
-
-def _packed_rows(ids: Tensor, logprobs: Tensor) -> list[bytes]:
-    """Return each row's int32 ids and float32 logprobs as bytes, without running Python code for each row."""
-    table = np.concatenate((ids.numpy(), logprobs.numpy().view(np.int32)), 1, dtype=np.int32)
-    return table.view(f"V{table[0].nbytes}")[:, 0].tolist()
-
-
-def _top_as_pairs(ids: Tensor, logprobs: Tensor) -> bytes:
-    return np.stack([ids.numpy().astype(np.int32), logprobs.numpy().view(np.int32)], -1).tobytes()
 
 
 def _split(values: np.ndarray, bounds: np.ndarray) -> list[bytes]:

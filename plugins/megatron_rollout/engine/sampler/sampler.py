@@ -17,6 +17,7 @@ from collections.abc import Callable
 from itertools import batched
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from megatron.core.inference.sampling.base import Sampling
 
@@ -153,7 +154,7 @@ class RequestSampler:
         self._pieces: list[Piece] = []
         self._penalized = self._distributions = False
         self._top = 0
-        self._top_rows: dict[int, int] = {}
+        self._top_rows: np.ndarray | None = None
         self._wide_rows: list[tuple[int, int]] = []  # (top logprobs, row), the widest first.
         self._top_index = self._order = self._slots
         self._in_nucleus: torch.Tensor | None = None  # The rows with `logprobs_in_nucleus`, if there are any.
@@ -229,7 +230,7 @@ class RequestSampler:
         self._wide_rows = sorted(wide, reverse=True)
         self._top = max((requests[row].top_logprobs for row in top_rows), default=0)
         if top_rows:
-            self._top_rows = {row: index for index, row in enumerate(top_rows)}
+            self._top_rows = np.array(top_rows)
             self._top_index = to_device(torch.tensor(top_rows), self.device)
 
     def sample(
@@ -259,10 +260,7 @@ class RequestSampler:
 
         draws = Draws(to_host(tokens), to_host(self.last_logprobs))
         if self._top:
-            slices = self._top_index.split(rows_at_once(self.vocab_size, 16))
-            values, ids = zip(*(self._log_softmax(logits[rows], rows).topk(self._top) for rows in slices), strict=True)
-            draws.top = to_host(torch.cat(ids)), to_host(torch.cat(values))
-            draws.top_rows = self._top_rows
+            draws.top, draws.top_rows = to_host(self._shared_top(logits)), self._top_rows
         if self._wide_rows:
             draws.wide_top = self._wide_top(logits)
         if nuclei:
@@ -271,6 +269,12 @@ class RequestSampler:
                 self._unread = weakref.ref(draws), torch.cuda.Event()
                 self._unread[1].record()
         return tokens, draws
+
+    def _shared_top(self, logits: torch.Tensor) -> torch.Tensor:
+        """Return the table `Draws.top` on the device, which is computed one memory slice at a time."""
+        slices = self._top_index.split(rows_at_once(self.vocab_size, 16))
+        values, ids = zip(*(self._log_softmax(logits[rows], rows).topk(self._top) for rows in slices), strict=True)
+        return torch.stack((torch.cat(ids).int(), torch.cat(values).view(torch.int32)), 1)
 
     def _wide_top(self, logits: torch.Tensor) -> dict[int, tuple[torch.Tensor, torch.Tensor]]:
         """Start copying to the host the top logprobs of the rows that ask for very many, one memory slice at a time."""
