@@ -366,8 +366,8 @@ class CheckWeights(RequestModel):
 async def check_weights(frontend: Frontend, request: Request) -> Response:
     """Handle `/weights_checker`. Checksums cover whole tensors, not shards, so `ranks` has a single entry."""
     body = await _body(frontend, request, CheckWeights)
-    action = body.action
-    result = await frontend.control("check_weights", **body.model_dump() | {"action": action.removeprefix("raw_")})
+    action, body.action = body.action, body.action.removeprefix("raw_")
+    result = await frontend.control("check_weights", **body.model_dump())
     if "checksums" in result:
         parallelism = {"role": "target", "rank": 0}
         result["ranks"] = [{"parallelism_info": [parallelism], "checksums": result["checksums"]}]

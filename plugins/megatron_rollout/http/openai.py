@@ -24,6 +24,7 @@ from megatron_rollout.http.chat.template import (
     template_traits,
 )
 from megatron_rollout.http.chat.tool_arguments import parameter_types
+from megatron_rollout.http.chat.tool_formats import Tools
 from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.completion_logprobs import completion_logprobs
 from megatron_rollout.http.encoding import Rows
@@ -351,7 +352,7 @@ def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) 
 
 
 def _readers(
-    frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], thinking: bool | None, enforced: bool
+    frontend: Frontend, body: Body, tools: Tools, thinking: bool | None, enforced: bool
 ) -> Callable[[], MessageReader | None]:
     """Return a function that makes the parser for one chat response, or None if all of it is content."""
     if not isinstance(body, ChatRequest) or (not tools and thinking is None):

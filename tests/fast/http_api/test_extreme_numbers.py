@@ -181,9 +181,10 @@ COMMANDS = {
 @pytest.mark.e2e
 def test_each_number_of_a_command_at_its_extremes(http, checkpoint):
     for path, (name, body) in COMMANDS.items():
+        directory = dict(model_path=checkpoint) if path == "/update_weights_from_disk" else {}
         for kind, build in numbers_in(model_named(name)):
             for number in EXTREMES[kind]:
-                check(http, path, merged(body | dict(model_path=checkpoint), build(number)))
+                check(http, path, merged(body | directory, build(number)))
         assert check(http, "/update_weights_from_disk", dict(model_path=checkpoint, weight_version=1)) == 200
         assert_generates(http)
 

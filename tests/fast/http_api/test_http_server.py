@@ -192,7 +192,7 @@ def test_a_prompt_far_over_the_context_is_rejected_without_reading_it_all(path, 
         tokenizer, "encode", lambda text, **options: read.append(len(text)) or original(text, **options)
     )
     text = "the cat sat " * 100_000
-    body = {"text": text, "prompt": text, "messages": [{"role": "user", "content": text}]}
+    body = {"text": text} if path == "/generate" else {"prompt": text, "messages": [{"role": "user", "content": text}]}
     with served(FakeEngine(tokenizer)) as handle:
         response = httpx.post(handle.url + path, json=body, timeout=30)
         assert response.status_code == 400 and "characters has more than 256 tokens" in response.json()["message"]
@@ -225,7 +225,7 @@ def test_client_disconnect_aborts_the_request(path, stream):
     engine = FakeEngine(TOKENIZER, step_s=0.01)
     engine.hold = 9
     with served(engine) as handle:
-        body = {"text": ["x", "y"], "prompt": ["x", "y"], "stream": stream, "max_tokens": 250}
+        body = {"text" if path == "/generate" else "prompt": ["x", "y"], "stream": stream}
         body["sampling_params"] = {"max_new_tokens": 250}
 
         async def leave() -> None:

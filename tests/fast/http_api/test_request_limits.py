@@ -44,7 +44,7 @@ LIMITS = {
     "rid in a list": (CHAT, lambda count: IDS | dict(rid=["r" * count]), 4096),
     "stop strings": ("/generate", lambda count: sampled(stop=list(numbered(count))), 4096),
     "stop length": ("/generate", lambda count: sampled(stop="s" * count), 1024),
-    "fields": ("/generate", lambda count: sampled() | numbered(count - 2), 1024),
+    "fields": ("/generate", lambda count: sampled() | dict.fromkeys(numbered(count - 2)), 1024),
     "messages": (CHAT, lambda count: IDS | dict(messages=[USER] * count), 16384),
     "messages to tokenize": ("/tokenize", lambda count: dict(messages=[USER] * count), 16384),
     "parts": (CHAT, lambda count: IDS | dict(messages=[dict(content=[dict(type="text", text="")] * count)]), 16384),
@@ -119,7 +119,7 @@ def test_the_arguments_of_earlier_tool_calls_count_as_json(http):
         ("/generate", sampled(stop_token_ids=["1"] * 100), 1),
         ("/generate", sampled(logit_bias=dict.fromkeys(numbered(100), "1")), 1),
         ("/generate", sampled() | dict(token_ids_logprob_positions=[[1.5] * 10] * 10), 1),
-        ("/generate", sampled(**numbered(100)), 5),
+        ("/generate", sampled(**dict.fromkeys(("n", "top_p", "top_k", "min_p", "temperature", "ignore_eos"), "1")), 5),
         ("/generate", sampled(**numbered(100_000)), 1),
         (CHAT, dict(messages=[1] * 100), 1),
         ("/partial_responses", dict(known=numbered(100)), 1),
@@ -128,7 +128,7 @@ def test_the_arguments_of_earlier_tool_calls_count_as_json(http):
 )
 def test_validation_stops_at_the_first_findings(http, path, body, findings):
     message = http.post(path, json=body).json()["message"]
-    assert len(message.removesuffix("; and 95 more").split("; ")) == findings
+    assert len(message.removesuffix("; and 1 more").split("; ")) == findings
 
 
 @pytest.mark.parametrize("character", ["a", "\0", "😀"])
