@@ -6,6 +6,7 @@ import json
 import math
 import pickle
 import random
+import struct
 from array import array
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -124,8 +125,10 @@ def test_a_reply_is_encoded_no_further_once_its_client_has_left():
 
 class LongAnswers(FakeEngine):
     def submit(self, request, on_delta=None, *, adapter=None):
-        tops = tuple(((token, -0.5),) for token in IDS) if request.sampling.top_logprobs else ()
-        output = GenerationOutput(request.request_id, request.prompt_ids, IDS, LOGPROBS, "length", top_logprobs=tops)
+        tops = tuple(struct.pack("if", token, -0.5) for token in IDS) if request.sampling.top_logprobs else ()
+        output = GenerationOutput(
+            request.request_id, request.prompt_ids, IDS, LOGPROBS, "length", packed_top_logprobs=tops
+        )
         pages = np.split(EXPERTS.ravel(), range(2048, EXPERTS.size, 2048))
         future = Future()
         future.set_result(

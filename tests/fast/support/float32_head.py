@@ -15,7 +15,7 @@ def model_with_large_logits(family, directory):
     path = make_model(family, directory, tie_word_embeddings=False)
     weights = load_file(path / "model.safetensors")
     for name, weight in weights.items():
-        weight *= 0 if name.endswith(("o_proj.weight", "down_proj.weight")) else 1
+        weight *= 0 if "o_proj" in name or "down_proj" in name else 1
     weights["model.norm.weight"].fill_(1)
     weights["lm_head.weight"] *= 0.5 / weights["lm_head.weight"].std()
     save_file(weights, path / "model.safetensors", {"format": "pt"})
@@ -34,7 +34,7 @@ def errors(path, adapter=False, **options):
         rank._load_adapter("a", {"r": 1, "lora_alpha": 1}, lambda: matrices)
         head = head + b @ a
     sampling = SamplingParams(
-        temperature=2.0, top_p=0.95, max_new_tokens=20, ignore_eos=True, seed=1, prompt_logprobs=True
+        temperature=2.0, top_p=0.95, max_new_tokens=20, ignore_eos=True, seed=1, prompt_logprobs=True, top_logprobs=4
     )
     rank.engine.add(GenerationRequest("a", PROMPT, sampling))
     output = drain(rank.engine)["a"]
@@ -46,6 +46,8 @@ def errors(path, adapter=False, **options):
             logits = (logits / cap).tanh() * cap
         return (logits / 2).log_softmax(-1).gather(1, ids[1:, None])[:, 0]
 
+    rows = zip(map(dict, output.top_logprobs), output.output_ids, output.logprobs, strict=True)
+    assert max(abs(top[token] - logprob) for top, token, logprob in rows if token in top) < 1e-4
     rounding = (logprobs(logits.bfloat16().float()) - logprobs(logits)).abs().median()
     error = (torch.tensor([*output.prompt_logprobs[1:], *output.logprobs]) - logprobs(logits)).abs()
     return [float(part.median() / rounding) for part in error.tensor_split([len(PROMPT) - 1])]
