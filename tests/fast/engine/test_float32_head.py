@@ -12,7 +12,9 @@ def _errors(rank, world, path, options):
     return errors(path, **options)
 
 
-@pytest.mark.parametrize(("family", "options"), [("qwen3", dict(tp=2, adapter=True)), ("qwen3", dict(pp=2))])
+@pytest.mark.parametrize(
+    ("family", "options"), [("qwen3", dict(tp=2, adapter=True)), ("qwen3", dict(pp=2)), ("gemma4_text", dict(tp=2))]
+)
 def test_the_logits_are_not_rounded(two_ranks, tmp_path, family, options):
     path = model_with_large_logits(family, tmp_path)
     assert make_spec(parse(["--model-path", path, "--enable-fp32-lm-head"])).engine.fp32_lm_head
