@@ -4,11 +4,17 @@
     python3 -m benchmarks.image.bench_steps --hf-checkpoint DIR --prompt-data FILE -- [options of slime]
     python -m benchmarks.image.bench_steps --quick    # on a CPU in slime's test environment, with a tiny random model
 
-The default workload, `stock`, is one GPU's share of slime's run-qwen3-4B.sh: for each GPU, 4 prompts with 8 answers of up
-to 8,192 tokens, the script's reward, a reference pass, full recomputation and an offloaded trainer. It downloads that
+The default workload, `stock`, is one GPU's part of run-qwen3-4B.sh in slime v0.4.0: for each GPU, 4 prompts with 8 answers
+of up to 8,192 tokens, the script's reward, a reference pass, full recomputation and an offloaded trainer. It downloads that
 script's model and prompts unless you give local ones. A prompt file has the keys `prompt` and `label`, and the reward is
 0 for an answer without `</think>`. One GPU holds the whole optimizer, so Qwen3-4B needs an H200, and offloading takes
 longer than on eight.
+
+`--workload long` is the same script on slime's main branch, and also runs in v0.4.0. It has Qwen3-4B-Instruct-2507, score
+centering with 128 top logprobs per token, and the optimizer on the CPU. If --gpus is a multiple of 4, it has the script's
+TP 2, CP 2 and answers of up to 131,072 tokens. Otherwise, the limit is 32,768, which gives a GPU as many logits. The reward
+is --rm-type math, because the script's own is 0 without `</think>`, and lean steps would omit every sample of a model that
+does not write that tag.
 
 `--workload short` embeds --model in Qwen3-4B's shapes (`inflated_model.py`), so that it writes real text at that model's
 cost. A step has 32 step-by-step questions with 8 answers of up to 2,048 tokens. It keeps the trainer on the GPU, which
@@ -22,6 +28,7 @@ Qwen3.
 | `sglang` | slime alone | | |
 | `ours` | Our engine's defaults, with n-gram drafts | `step_ratio` | `sglang` |
 | `lean-sglang` | SGLang with --run-dir | `lean_sglang_step_ratio` | `sglang` |
+| `lean-draft` | `lean-sglang` with DSpark and --draft-model | `lean_draft_step_ratio` | `sglang` |
 | `lean` | `ours` with --run-dir | `lean_step_ratio` | `sglang` |
 | `sglang-tuned` | slime alone, without the reference model and with --tuning | `sglang_tuned_step_ratio` | `sglang` |
 | `ours-tuned` | `ours` with the same changes | `tuned_step_ratio` | `sglang-tuned` |
@@ -30,13 +37,14 @@ Qwen3.
 | `exact` | `ours` with --true-on-policy | `exact_step_ratio` | `sglang` |
 
 --run-dir brings one cell, lean steps and low-memory logprobs. No row's time includes a save, so the lean rows make no
-recovery saves, and their last checkpoint has only the weights and is deleted.
+recovery saves, and their last checkpoint has only the weights and is deleted. `lean-draft` runs only if --engines names it.
+It needs a GPU and the SGLang of slime's main branch, because that of v0.4.0 lacks DSpark.
 
 Each row also has a `rollout_ratio`. Speeds are generated tokens per second of slime's own `rollout_time` and `step_time`.
-The first step compiles kernels, so it is left out, and in `stock` it is short. All rows get the same prompts. In the lean
-rows, the last step is made a complete rollout, and their ratio weights that step by a tenth, also in the baseline. Each
-row runs once, and samples its own answers, so with four prompts a step the ratios are noisy: compare the steps in
-`each_step`, which also has each phase's seconds.
+The first step compiles kernels, so it is left out, and in `stock` and `long` it is short. All rows get the same prompts. In
+the lean rows, the last step is made a complete rollout, and their ratio weights that step by a tenth, also in the
+baseline. Each row runs once, and samples its own answers, so with four prompts a step the ratios are noisy: compare the
+steps in `each_step`, which also has each phase's seconds.
 
 `zero_advantage_share` is the fraction of the trainer's tokens in groups with equal rewards. `logprob_diff` is the mean
 difference between the rollout's and the trainer's logprobs. `tokens_per_step` counts a sample's tokens per decode step. A
@@ -66,19 +74,32 @@ sys.path.insert(0, str(ROOT / "plugins"))  # The jobs run this checkout too, whi
 from benchmarks.drafts.bench_real_text import _MODEL, _write_models, question
 from benchmarks.drafts.inflated_model import read_config
 from benchmarks.image.jobs import Image, Job, Run, Unusable
-from benchmarks.image.options import FAMILIES, PARITY_REWARD, grpo_options, model_options, write_prompts
+from benchmarks.image.options import (
+    FAMILIES,
+    OFFLOADED_OPTIMIZER,
+    PARITY_REWARD,
+    REFERENCE,
+    SCORE_CENTERING,
+    grpo_options,
+    model_options,
+    write_prompts,
+)
 from benchmarks.image.rehearsal import Rehearsal
 from benchmarks.image.step_figures import TUNED, Figures, headline, read_steps, summary
 from benchmarks.result_file import commit, machine, write_json
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 
-_STOCK_MODEL, _STOCK_PROMPTS = "Qwen/Qwen3-4B", "zhuzilin/dapo-math-17k"
+#: The workloads that follow a script of slime, with that script's model.
+_SCRIPT_MODELS = {"stock": "Qwen/Qwen3-4B", "long": "Qwen/Qwen3-4B-Instruct-2507"}
+_SCRIPT_PROMPTS = "zhuzilin/dapo-math-17k"
+_STOCK_DRAFT_MODEL = "deepseek-ai/dspark_qwen3_4b_block7"
 _OURS = "--rollout-backend megatron"
 _RUN_DIR = "--run-dir run --recovery-save-interval 0 --no-save-optim"  # The path is within the job's directory.
 _ENGINES = {
     "sglang": "",
     "ours": _OURS,
     "lean-sglang": _RUN_DIR,
+    "lean-draft": f"{_RUN_DIR} --sglang-speculative-algorithm DSPARK",
     "lean": f"{_OURS} {_RUN_DIR}",
     "plain": f"{_OURS} --no-rollout-drafts",
     "exact": f"{_OURS} --true-on-policy",
@@ -86,16 +107,21 @@ _ENGINES = {
 _ROWS = [*_ENGINES, *(engine + TUNED for engine in ("sglang", "ours", "lean"))]
 _DEFAULT_ROWS = {
     "stock": ["sglang", "lean-sglang", "lean", "ours", "sglang-tuned", "lean-tuned"],
+    "long": ["sglang", "lean-sglang", "lean"],
     "short": ["sglang", "ours", "plain", "exact"],
 }
 _COMMON = "--colocate --apply-chat-template --custom-rollout-log-function-path benchmarks.image.sample_log.log_samples"
 _RESIDENT = "--no-offload-train --sglang-mem-fraction-static 0.3"
+_SCRIPT = """--rollout-shuffle --sglang-mem-fraction-static 0.7
+    --rollout-function-path benchmarks.image.sample_log.generate_rollout"""
 _WORKLOADS = {
-    "stock": """--rollout-shuffle --sglang-mem-fraction-static 0.7
-        --rollout-function-path benchmarks.image.sample_log.generate_rollout""",
+    "stock": _SCRIPT,
+    "long": f"{_SCRIPT} {SCORE_CENTERING} {OFFLOADED_OPTIMIZER} --log-probs-chunk-size 1024",
     "short": _RESIDENT,
 }
-_REFERENCE = "--use-kl-loss --kl-loss-coef 0.00 --kl-loss-type low_var_kl"
+_FOUR_GPUS = (
+    "--tensor-model-parallel-size 2 --sequence-parallel --context-parallel-size 2 --rollout-num-gpus-per-engine 2"
+)
 _TUNING = f"--recompute-method block --recompute-num-layers 0 {_RESIDENT}"
 
 
@@ -105,33 +131,44 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--rollout-python", default=os.environ.get("ROLLOUT_PYTHON"), help="default: $ROLLOUT_PYTHON")
     add("--workload", choices=_WORKLOADS, help="default: stock, or short with --model")
     models = parser.add_mutually_exclusive_group()
-    models.add_argument("--hf-checkpoint", help=f"a Hub name or a folder (default of stock: {_STOCK_MODEL})")
+    models.add_argument("--hf-checkpoint", help=f"a Hub name or a folder (default: {_SCRIPT_MODELS})")
     models.add_argument("--model", help=f"the small Llama to embed, as a Hub name or a folder (short: {_MODEL})")
-    add("--prompt-data", help=f"a JSONL file, or a Hub data set OWNER/NAME with NAME.jsonl (stock: {_STOCK_PROMPTS})")
+    add(
+        "--prompt-data", help=f"a JSONL file, or a Hub data set OWNER/NAME with NAME.jsonl (default: {_SCRIPT_PROMPTS})"
+    )
+    add("--draft-model", help=f"a Hub name or a folder (default for {_SCRIPT_MODELS['stock']}: {_STOCK_DRAFT_MODEL})")
     add("--engines", nargs="+", choices=_ROWS, metavar="ROW", help=f"default: {_DEFAULT_ROWS}")
     add("--tuning", default=_TUNING, help=f"slime's options in the tuned rows (default: --tuning='{_TUNING}')")
     add("--gpus", type=int, default=1)
     add("--steps", type=int, help="how many to count after the first (default: 3)")
-    add("--timeout", type=float, default=1800, help="the seconds after which a run fails (default: 1800)")
-    add("--output", type=Path, help="default: runs/steps/steps.json, or short.json; the logs go beside it")
+    add("--timeout", type=float, help="the seconds after which a run fails (default: 1800, or 7200 in long)")
+    add("--output", type=Path, help="default: runs/steps/steps.json, long.json or short.json; the logs go beside it")
     add("--quick", action="store_true")
     add("more", nargs="*", metavar="-- OPTION", help="further options of slime")
     args = parser.parse_args(argv)
     args.workload = args.workload or ("short" if args.model else "stock")
     args.engines = args.engines or _DEFAULT_ROWS[args.workload]
-    is_stock, has_lean_row = args.workload == "stock", any(row.startswith("lean") for row in args.engines)
+    args.timeout = args.timeout or (7200 if args.workload == "long" else 1800)
+    has_lean_row = any(row.startswith("lean") for row in args.engines)
     folder = ROOT / "runs" / ("steps-quick" if args.quick else "steps")
-    args.output = args.output or folder / ("steps.json" if is_stock else "short.json")
+    args.output = args.output or folder / ("steps.json" if args.workload == "stock" else f"{args.workload}.json")
     if args.steps is None:
         args.steps = 2 if args.quick else 3
     if min(args.gpus, args.steps) < 1:
         parser.error(f"--gpus and --steps must be at least 1, got {args.gpus} and {args.steps}")
     if has_lean_row and args.steps < 2:
         parser.error("--steps 1: a lean row needs a lean and a complete step; use 2 or more")
-    if is_stock and not args.quick:
-        args.prompt_data = args.prompt_data or _STOCK_PROMPTS
+    script_model = _SCRIPT_MODELS.get(args.workload)
+    if script_model and not args.quick:
+        args.prompt_data = args.prompt_data or _SCRIPT_PROMPTS
     if not (args.quick or args.model or args.hf_checkpoint):
-        args.hf_checkpoint, args.model = (_STOCK_MODEL, None) if is_stock else (None, _MODEL)
+        args.hf_checkpoint, args.model = script_model, None if script_model else _MODEL
+    if args.hf_checkpoint == _SCRIPT_MODELS["stock"]:
+        args.draft_model = args.draft_model or _STOCK_DRAFT_MODEL
+    if "lean-draft" in args.engines and args.quick:
+        parser.error("--engines lean-draft: SGLang runs DSpark only on a GPU; leave out --quick")
+    if "lean-draft" in args.engines and not args.draft_model:
+        parser.error("--engines lean-draft: pass --draft-model with a DSpark model that was trained for this policy")
     args.shape = "qwen3-4b"
     return args
 
@@ -169,6 +206,8 @@ def _prompt_file(args: argparse.Namespace, directory: Path) -> Path:
 def common_options(args: argparse.Namespace, directory: Path) -> list[str]:
     """Fetch or write the model and the prompts, and return the options of all rows. Raises ValueError or OSError."""
     prompts = _prompt_file(args, directory)
+    if "lean-draft" in args.engines:  # The jobs cannot download it.
+        args.draft_folder = Path(local_checkpoint(args.draft_model)).resolve()
     if args.hf_checkpoint:
         model = Path(local_checkpoint(args.hf_checkpoint)).resolve()
     else:
@@ -177,16 +216,22 @@ def common_options(args: argparse.Namespace, directory: Path) -> list[str]:
     is_known = config["model_type"] in FAMILIES
     if not is_known and "--num-layers" not in args.more:
         raise ValueError(f"the model is a {config['model_type']}; pass the MODEL_ARGS of its script after --")
+    has_script_layout = args.workload == "long" and args.gpus % 4 == 0
     if args.quick:  # The tiny model solves nothing.
         groups, answers, longest, reward = 2, 2, 8, "--custom-rm-path benchmarks.image.options.half_equal_reward"
     elif args.workload == "stock":
         groups, answers, longest, reward = 4 * args.gpus, 8, 8192, "--rm-type deepscaler"
+    elif args.workload == "long":
+        groups, answers, longest, reward = 4 * args.gpus, 8, 131072 if has_script_layout else 32768, "--rm-type math"
     else:
         groups, answers, longest, reward = 32, 8, 2048, PARITY_REWARD
     sizes = dict(rollouts=args.steps + 1, groups=groups, answers=answers, longest=longest)
     options = grpo_options(model, prompts, **sizes, reward=reward) + (model_options(config) if is_known else [])
     options += ["--load", str(model), "--ref-load", str(model), "--actor-num-gpus-per-node", str(args.gpus)]
-    return [*options, *_COMMON.split(), *_WORKLOADS[args.workload].split()]
+    options += f"{_COMMON} {_WORKLOADS[args.workload]} {_FOUR_GPUS * has_script_layout}".split()
+    if args.quick and args.workload == "long":  # The tiny model has fewer than 128 tokens.
+        options += ["--score-centering-top-k", "8"]
+    return options
 
 
 def job_of(row: str, args: argparse.Namespace, common: list[str]) -> Job:
@@ -197,10 +242,13 @@ def job_of(row: str, args: argparse.Namespace, common: list[str]) -> Job:
         options += " --sglang-cuda-graph-max-bs-decode 256"
     if row.endswith(TUNED):
         options += f" {args.tuning}"
-    elif args.workload == "stock":
-        options += f" {_REFERENCE}"
+    elif args.workload in _SCRIPT_MODELS:
+        options += f" {REFERENCE}"
     directory = output.parent / f"{output.stem}-logs" / row
     variables = {"BENCH_COMPLETE_EVERY": str(args.steps)}  # site/sitecustomize.py reads it.
+    if engine == "lean-draft":
+        common = [*common, "--sglang-speculative-draft-model-path", str(args.draft_folder)]
+        variables["SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN"] = "1"  # The policy's context may exceed the drafter's.
     return Job(directory, args.gpus, [*common, *options.split(), *args.more], engine != "sglang", variables)
 
 
@@ -254,6 +302,8 @@ def main() -> int:
                 print(f"error: {failure}\nIts logs are in {run.directory}.", file=sys.stderr)
                 continue
             runs[row] = summary(read_steps(run)) | {"commit": commit()}
+            if row == "lean-draft":
+                runs[row]["draft_model"] = Path(args.draft_model).name
             write_json(output, headline(runs) | about | {"runs": runs})
             print(row, {name: value for name, value in runs[row].items() if name != "each_step"}, flush=True)
     print(json.dumps(headline(runs) | about | {"runs": runs}))

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks import ROOT
+from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.logged_metrics import metrics_in
 
 _SOURCES = [ROOT / "plugins", ROOT]
@@ -111,6 +112,11 @@ class Image:
         if not torch.cuda.is_available():
             raise Unusable(f"torch in {sys.executable} finds no usable GPU; run this in the framework's image on a GPU")
         return torch.cuda.device_count()
+
+    @property
+    def release(self) -> str:
+        """The supported release whose adapter the plugin uses here, such as "slime v0.4.0"."""
+        return installed_adapter(self.framework).release
 
     @property
     def has_fp8(self) -> bool:

@@ -10,6 +10,12 @@ from typing import Any
 #: The values of `model_type` that `model_options` can describe.
 FAMILIES = ("llama", "qwen2", "qwen3", "qwen3_moe")
 PARITY_REWARD = f"--custom-rm-path {__name__}.parity_reward"
+REFERENCE = "--use-kl-loss --kl-loss-coef 0.00 --kl-loss-type low_var_kl"
+TOP_TOKENS = 128
+#: The loss of the example scripts on slime's main branch. slime v0.4.0 has it too.
+SCORE_CENTERING = f"""--use-score-centering --score-centering-top-k {TOP_TOKENS} --pg-loss-type reinforce --use-tis
+    --tis-clip-low 0 --tis-clip 2 --disable-grpo-std-normalization --calculate-per-token-loss"""
+OFFLOADED_OPTIMIZER = "--optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d --use-precision-aware-optimizer"
 _GRPO = """--input-key prompt --label-key label --rollout-temperature 1
     --actor-num-nodes 1 --balance-data --recompute-granularity full --recompute-method uniform --recompute-num-layers 1
     --use-dynamic-batch-size --max-tokens-per-gpu 9216 --advantage-estimator grpo --entropy-coef 0 --eps-clip 0.2

@@ -96,11 +96,13 @@ def _patch_actor(args: Namespace) -> None:
     """Add what a train actor needs for some options."""
     # The fake of Transformer Engine's kernels has set these in the fork server, whose variables a fork loses.
     os.environ.update(NVTE_MASKED_SOFTMAX_FUSION="0", NVTE_TORCH_COMPILE="0", TRITON_INTERPRET="1")
-    args.moe_permute_fusion = False  # Its Triton kernels have no fake.
+    megatron = vars(args).get("backend", args)  # Miles v0.2.1 keeps Megatron's options apart, and freezes them.
+    if megatron.moe_permute_fusion:
+        megatron.moe_permute_fusion = False  # Its Triton kernels have no fake.
     if vars(args).get("true_on_policy"):
         from interpreted_kernels import use_interpreter
 
         use_interpreter()
-    if args.fp8:  # Recomputation then uses Transformer Engine's own function, and these runs have no dropout.
+    if megatron.fp8:  # Recomputation then uses Transformer Engine's own function, and these runs have no dropout.
         for name in ("_get_cuda_rng_state", "_set_cuda_rng_state"):
             patch("transformer_engine.pytorch.distributed", name, lambda *_, **__: None, reason="There is no GPU.")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import checks
+import draft_checks
 import lean_checks
 import qwen3_5
 import stopped_runs
@@ -47,7 +48,7 @@ class CaseRuns:
         self._no_checkpoint = self._inputs / "iter_0000000"
         self._no_checkpoint.mkdir(parents=True, exist_ok=True)
         (self._no_checkpoint / "none").touch()
-        for model in ("dense", "moe"):
+        for model in ("dense", "draft", "moe"):
             tiny_jobs.write_model(self._inputs / model, sizes.hidden, moe=model == "moe")
         self._hidden = sizes.hidden
         tiny_jobs.write_recording(self._inputs, **self._batches)
@@ -62,6 +63,8 @@ class CaseRuns:
             return Outcome(not_run="blockwise FP8 needs a Hopper GPU or a later one")
         if case.has_our_servers and not self._has_engine:
             return Outcome(not_run="it needs ROLLOUT_PYTHON, which is DIR/bin/python of `python3 install.py DIR`")
+        if case.has_draft_model and not self._image.gpus:
+            return Outcome(not_run="SGLang's speculative decoding needs its GPU kernels")
         outcome = Outcome()
         try:
             self._run_and_check(case, outcome)
@@ -87,6 +90,8 @@ class CaseRuns:
             checks.check_heals(outcome, case, events)
         if case.servers:
             checks.check_logprobs(outcome, case, in_cells)
+        if case.has_draft_model:
+            draft_checks.check_draft_model(outcome, in_cells)
         if case.watches_offloads:
             checks.check_memory_saver(outcome, in_cells, is_real=self._image.gpus > 0)
         alone = self._image.run(self._alone_job(case, job.directory if case.servers else self._recording(case)))
@@ -106,6 +111,7 @@ class CaseRuns:
     def _cells_job(self, case):
         directory, gpus = self._directory / "jobs" / case.name, case.cells * case.cell_gpus
         plugin_options = "--run-dir {run}/run" if case.stopped else _options_with_kills(case)
+        plugin_options += " --lean-steps" * case.lean + " --low-memory-logprobs" * case.low_memory
         if case.server_gpus:
             plugin_options += f" --rollout-num-gpus {case.server_gpus}"
         options = self._options(case, directory, gpus, f"{plugin_options} {case.servers}")
@@ -131,14 +137,13 @@ class CaseRuns:
         if self._image.framework == "slime":  # Miles cannot load a Hugging Face folder without megatron-bridge.
             options += ["--load", str(model)]
         words = f"{_TRAINING} {case.options} {plugin_options}".split()
-        return options + [word.format(run=directory) for word in words]
+        return options + [word.format(run=directory, inputs=self._inputs) for word in words]
 
 
 def _options_with_kills(case):
     # A run of four small steps would end before a replacement that it does not wait for.
     options = f"--num-trainer-cells {case.cells} --output-dir {{run}}/run --on-cell-failure wait"
     options += " --enable-fault-injection" + "".join(f" --inject-fault {kill}" for kill in case.kills)
-    options += " --lean-steps" * case.lean + " --low-memory-logprobs" * case.low_memory
     if case.watches_offloads or case.planted:
         hook = "omit_moments" if case.planted else "watch_memory_saver"
         options += f" --custom-megatron-init-path actor_hooks.{hook}"

@@ -2,10 +2,13 @@
 
 from dataclasses import dataclass
 
-_BOTH = ("slime", "miles")
+from benchmarks.image.options import OFFLOADED_OPTIMIZER, SCORE_CENTERING
+
+_ALL = ("slime", "Miles")
+#: Miles v0.2.1 trains in cells of its own, into which the plugin injects no faults, so its cases are stops.
+_WITH_OUR_CELLS, _NEWER_MILES = ("slime", "Miles v0.1"), ("Miles v0.2",)
 _TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
 _FP8 = "--fp8-format e4m3 --fp8-recipe blockwise"
-_OFFLOADED = "--optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d --use-precision-aware-optimizer"
 _OURS = "--rollout-backend megatron --rollout-kv-cache-gb 0.5 --rollout-max-requests 16"
 _CRITIC = "--advantage-estimator ppo --load="  # slime cannot load a critic from a Hugging Face folder.
 _REFERENCE = "--use-kl-loss --kl-loss-coef 0"
@@ -13,11 +16,17 @@ _TWO_GPUS = "--rollout-num-gpus-per-engine 2"
 #: The limit in tokens, not the fraction, decides SGLang's memory, so that other jobs fit beside it.
 _SGLANG = """--sglang-max-total-tokens 8192 --sglang-mem-fraction-static 0.9 --sglang-cuda-graph-max-bs-decode 16
     --sglang-disable-prefill-cuda-graph"""
+#: The draft model starts as a copy of the policy, so its loader would take every tensor of an update.
+_DRAFT_MODEL = """--sglang-speculative-algorithm STANDALONE --sglang-speculative-draft-model-path {inputs}/draft
+    --sglang-speculative-num-steps 3 --sglang-speculative-eagle-topk 1 --sglang-speculative-num-draft-tokens 4
+    --custom-rollout-log-function-path draft_checks.log_checksums"""
 
 
 @dataclass(frozen=True)
 class Case:
-    """A run in cells with a kill or a stop, whose samples the framework then trains alone. `{run}` is the run's directory.
+    """A run in cells with a kill or a stop, whose samples the framework then trains alone.
+
+    In options, `{run}` is the run's directory, and `{inputs}` that of the models.
 
     Attributes:
         options: For both runs.
@@ -26,6 +35,7 @@ class Case:
         low_memory: Give the run in cells --low-memory-logprobs.
         stopped: Give the run in cells only --run-dir, stop it after its first step, and launch it again.
         server_gpus: The GPUs of the servers, if they are not colocated.
+        releases: The beginnings of the names of the releases that run this case.
         planted: Make heals omit the optimizer's moments. The case passes if the checks notice.
     """
 
@@ -37,7 +47,7 @@ class Case:
     cell_gpus: int = 1
     server_gpus: int = 0
     kills: tuple[str, ...] = ("before_vote:SIGKILL:trainer:1@1",)
-    frameworks: tuple[str, ...] = ("slime",)
+    releases: tuple[str, ...] = ("slime",)
     planted: bool = False
     lean: bool = False
     low_memory: bool = False
@@ -50,6 +60,10 @@ class Case:
     @property
     def has_our_servers(self):
         return "--rollout-backend megatron" in self.servers
+
+    @property
+    def has_draft_model(self):
+        return _DRAFT_MODEL in self.servers
 
     @property
     def has_fp8(self):
@@ -65,14 +79,31 @@ class Case:
 
 
 CASES = (
-    Case("stopped-sglang", _REFERENCE, f"{_SGLANG} --colocate", cells=1, frameworks=_BOTH, stopped=True),
-    Case("stopped-ours", _REFERENCE, f"{_OURS} --colocate", cells=1, frameworks=_BOTH, stopped=True),
-    Case("stopped-critic", _CRITIC, f"{_OURS} --colocate", cells=1, stopped=True),
-    Case("stopped-offloaded-optimizer", f"{_REFERENCE} {_OFFLOADED}", f"{_OURS} --colocate", cells=1, stopped=True),
-    Case("recorded-lean-steps", _REFERENCE, frameworks=_BOTH, lean=True),
-    Case("recorded-low-memory-logprobs", frameworks=_BOTH, low_memory=True),
-    Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", frameworks=_BOTH),
-    Case("live-sglang", servers=f"{_SGLANG} --colocate", frameworks=_BOTH),
+    Case("stopped-sglang", _REFERENCE, f"{_SGLANG} --colocate", cells=1, releases=_ALL, stopped=True),
+    Case("stopped-ours", _REFERENCE, f"{_OURS} --colocate", cells=1, releases=_ALL, stopped=True),
+    Case("stopped-critic", _CRITIC, f"{_OURS} --colocate", cells=1, releases=("slime", *_NEWER_MILES), stopped=True),
+    Case(
+        "stopped-offloaded-optimizer",
+        f"{_REFERENCE} {OFFLOADED_OPTIMIZER}",
+        f"{_OURS} --colocate",
+        cells=1,
+        releases=("slime", *_NEWER_MILES),
+        stopped=True,
+    ),
+    Case("stopped-separate", servers=_OURS, cells=1, server_gpus=1, releases=_NEWER_MILES, stopped=True),
+    Case("stopped-low-memory-logprobs", cells=1, releases=_NEWER_MILES, low_memory=True, stopped=True),
+    Case(
+        "score-centering",
+        f"{SCORE_CENTERING} --score-centering-top-k 16",  # The vocabulary has only 128 tokens.
+        f"{_OURS} --colocate",
+        releases=("slime v0.4",),
+        low_memory=True,
+    ),
+    Case("draft-model", servers=f"{_SGLANG} --colocate {_DRAFT_MODEL}", releases=("slime v0.4",)),
+    Case("recorded-lean-steps", _REFERENCE, releases=_WITH_OUR_CELLS, lean=True),
+    Case("recorded-low-memory-logprobs", releases=_WITH_OUR_CELLS, low_memory=True),
+    Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", releases=_WITH_OUR_CELLS),
+    Case("live-sglang", servers=f"{_SGLANG} --colocate", releases=_WITH_OUR_CELLS),
     Case(
         "live-restart",
         servers=f"{_OURS} --colocate --save {{run}}/saved --save-interval 1 --async-save --use-persistent-ckpt-worker",
@@ -83,7 +114,7 @@ CASES = (
         "recorded-critic",
         _CRITIC,
         kills=("before_vote:SIGKILL:critic:0@1", "after_step:SIGKILL:trainer:1@1"),
-        frameworks=_BOTH,
+        releases=_WITH_OUR_CELLS,
     ),
     Case("live-colocated-tp2", _TP2, f"{_OURS} {_TWO_GPUS} --colocate --check-weight-update-equal", cell_gpus=2),
     Case("live-separate-tp2", servers=f"{_OURS} {_TWO_GPUS}", server_gpus=2),
@@ -96,11 +127,11 @@ CASES = (
         cell_gpus=2,
     ),
     Case("live-true-on-policy", servers=f"{_OURS} --colocate --true-on-policy"),
-    Case("recorded-offloaded-optimizer", _OFFLOADED),
+    Case("recorded-offloaded-optimizer", OFFLOADED_OPTIMIZER),
     Case("recorded-tp2", _TP2, cell_gpus=2),
     Case("recorded-cp2", "--context-parallel-size 2", cell_gpus=2),
     Case("recorded-planted-omission", planted=True),
-    Case("live-colocated", servers=f"{_OURS} --colocate", frameworks=_BOTH),
+    Case("live-colocated", servers=f"{_OURS} --colocate", releases=_WITH_OUR_CELLS),
     Case("live-separate", servers=_OURS, server_gpus=2),
     Case(
         "live-moe-routing-replay",

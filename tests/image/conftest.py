@@ -47,8 +47,8 @@ def pytest_sessionstart(session):
 
 
 def pytest_generate_tests(metafunc):
-    framework = metafunc.config.stash[_IMAGE].framework
-    cases = [case for case in CASES if framework in case.frameworks]
+    release = metafunc.config.stash[_IMAGE].release
+    cases = [case for case in CASES if release.startswith(case.releases)]
     metafunc.parametrize("case", cases, ids=[case.name for case in cases])
 
 

@@ -1,4 +1,4 @@
-"""The stock workload of `bench_steps`: its rows' options, its downloads, and the weights of its ratios."""
+"""The workloads of `bench_steps`: their rows' options, their downloads, and the weights of their ratios."""
 
 import importlib
 import json
@@ -43,6 +43,36 @@ def test_by_default_it_runs_the_scripts_model_and_prompts_in_six_rows(model, tmp
     assert having("--no-offload-train") == having("--recompute-num-layers 0") == ["sglang-tuned", "lean-tuned"]
     assert having("--run-dir") == ["lean-sglang", "lean", "lean-tuned"]
     assert having("--rollout-backend megatron") == ["lean", "ours", "lean-tuned"]
+
+
+@pytest.fixture
+def downloads(model, monkeypatch):
+    """The names of the models that are downloaded."""
+    names = []
+    monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, **_: names.append(name) or model)
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *_, **__: "/prompts")
+    return names
+
+
+@pytest.mark.parametrize(("gpus", "limit"), [(1, 32768), (8, 131072)])
+def test_the_long_workload_has_score_centering_and_the_scripts_logits_per_gpu(downloads, tmp_path, gpus, limit):
+    rows = commands(tmp_path, "--workload", "long", "--gpus", gpus)
+    assert set(downloads) == {"Qwen/Qwen3-4B-Instruct-2507"} and list(rows) == ["sglang", "lean-sglang", "lean"]
+    for row in rows.values():
+        assert f"--rollout-max-response-len {limit} " in row and "--score-centering-top-k 128 " in row
+        assert "--use-kl-loss" in row and ("--context-parallel-size 2" in row) == (gpus == 8)
+
+
+def test_the_draft_row_needs_a_draft_model_of_its_policy(downloads, model, tmp_path, capsys):
+    alone, drafted = commands(tmp_path, "--engines", "sglang", "lean-draft").values()
+    assert set(downloads) == {"Qwen/Qwen3-4B", "deepseek-ai/dspark_qwen3_4b_block7"} and "speculative" not in alone
+    assert (
+        f"--sglang-speculative-draft-model-path {model} " in drafted and "DSPARK" in drafted and "--run-dir" in drafted
+    )
+    for argv, remedy in (("--workload=long", "pass --draft-model"), ("--quick", "leave out --quick")):
+        with pytest.raises(SystemExit):
+            bench_steps.parse([argv, "--engines", "lean-draft"])
+        assert remedy in capsys.readouterr().err
 
 
 def test_local_files_and_the_short_workload_download_nothing(model, tmp_path, monkeypatch):

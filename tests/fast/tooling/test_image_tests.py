@@ -139,6 +139,19 @@ def test_a_failed_heal_and_a_dirty_audit_are_problems(image, tmp_path):
     assert image.outcome.problems[-1].startswith("the audit says")
 
 
+@pytest.mark.parametrize(
+    ("drafts", "policies", "passes"),
+    [("aaa", "abc", True), ("abc", "abc", False), ("aaa", "aab", False), ("   ", "abc", False), ("aa", "ab", False)],
+)
+def test_a_draft_model_must_keep_its_weights_through_two_updates(image, tmp_path, drafts, policies, passes):
+    draft_checks, lines = importlib.import_module("draft_checks"), []
+    for rollout, (draft, policy) in enumerate(zip(drafts, policies, strict=True)):
+        checksums = {"model.norm.weight": policy} | ({} if draft == " " else {"draft.model.norm.weight": draft})
+        lines.append(f"weights {rollout}: {draft_checks.by_model(checksums)}")
+    draft_checks.check_draft_model(image.outcome, run_with(tmp_path, lines))
+    assert (image.outcome.problems == []) == passes
+
+
 def test_true_on_policy_allows_no_difference(image, tmp_path):
     run = run_with(tmp_path, steps("train_rollout_logprob_max_diff", [0.0, 0.0, 1e-7, 0.0]))
     image.checks.check_logprobs(image.outcome, image.Case("exact", servers="--true-on-policy"), run)
