@@ -1,26 +1,32 @@
-"""Time slime's training with --skip-zero-advantages, beside slime alone.
+"""Time slime's training with the defaults of --run-dir, beside slime alone. Half of the tokens have no advantage.
 
-    SLIME_ENVIRONMENT/bin/python -m benchmarks.cells.bench_zero_advantages [--rounds N] [--output FILE]
+    SLIME_ENVIRONMENT/bin/python -m benchmarks.cells.bench_zero_advantages [--no-reference] [--cycles N] [--output FILE]
 
-One rank of slime alone and one cell of one rank take turns on the same rollouts, on the CPU. The model has 4 million
-parameters, and a rollout has four groups of four samples. Each figure is the median over the rounds after the first:
+The loss is that of the example scripts on slime's main branch: score centering with 128 top logprobs per token, and a
+reference pass with a KL coefficient of 0, which --no-reference leaves out. It needs slime v0.4.0 or later.
 
-    train_speedup: slime's time over the cell's, when half of the tokens are in groups with equal rewards.
-    overhead: The cell's time over slime's, when no group has equal rewards. It includes all that a cell costs.
+One rank of slime alone and one cell of one rank, with lean steps and low-memory logprobs, take turns on the same rollouts,
+on the CPU. The model has 5 million parameters. A rollout has four groups of four samples, and two of the groups have equal
+rewards. Each figure is slime's CPU time over the cell's, which includes the plugin's driver:
 
-In the manual's run of 15 rounds, their quartiles were 1.84 to 2.10, and 0.93 to 1.11.
-The other keys of --output are kept.
+    train_speedup: The sums over whole cycles of nine lean rollouts and a complete one, as in a long run.
+    lean_speedup: The median of the lean rollouts.
+    complete_speedup: The median of the complete rollouts, which omit nothing.
+
+The first rollout is not counted. --output keeps the figures of the other loss.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import random
 import sys
 import tempfile
-import time
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 from types import SimpleNamespace
@@ -30,82 +36,107 @@ from benchmarks import ROOT
 
 sys.path.insert(0, str(ROOT / "tests/hosts/support"))
 
-from environment import use_testbed
+from environment import RELEASE, use_testbed
 
 use_testbed()
 
+import psutil
 import torch
 
+from benchmarks.image.options import REFERENCE, SCORE_CENTERING, TOP_TOKENS
 from benchmarks.result_file import commit, machine, update_json
 from tests.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
 from tests.chaos.testbed.job import ANSWERS, make_job
-from trainer_hooks.samples.zero_advantages import SKIP
+from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, WARM_UP_ROLLOUTS, is_lean
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY
+from trainer_hooks.samples.zero_advantages import LEAN
 
+#: The output layer then takes about a tenth of a pass, as in Qwen3-4B.
+VOCABULARY = 1536
 SHAPE = dict(layers=4, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
-OPTIONS = ["--global-batch-size", "16", "--data-pad-size-multiplier", "8"]
-#: The groups with equal rewards in the job's two rollouts.
-EQUAL_GROUPS = {"train_speedup": (0, 2), "overhead": ()}
+OPTIONS = f"--global-batch-size 16 --data-pad-size-multiplier 8 --lr 1e-6 {SCORE_CENTERING}"
+_SPECIAL_TOKENS = 3
 
 
 def write_job(directory: Path) -> Path:
-    """Write one rollout for each figure. All groups have the same lengths, of 150 to 250 tokens."""
-    job, rng = make_job(directory, rollouts=len(EQUAL_GROUPS), **SHAPE), random.Random(0)
+    """Write one rollout, whose even groups have equal rewards. All groups have the same lengths, of 150 to 250 tokens."""
+    characters = "".join(chr(0x4E00 + number) for number in range(VOCABULARY - _SPECIAL_TOKENS))
+    job, rng = make_job(directory, rollouts=1, characters=characters, **SHAPE), random.Random(0)
+    saved, generator = torch.load(job / "0.pt"), torch.Generator().manual_seed(0)
     lengths = [rng.randint(150, 250) for _ in range(ANSWERS)]
-    for rollout, equal in enumerate(EQUAL_GROUPS.values()):
-        saved = torch.load(job / f"{rollout}.pt")
-        for row, sample in enumerate(saved["samples"]):
-            group, answer = divmod(row, ANSWERS)
-            response = lengths[answer] - 20
-            sample["tokens"] = [rng.randrange(3, 38) for _ in range(lengths[answer])]
-            sample |= {"response_length": response, "rollout_log_probs": [-3.6] * response}
-            sample["reward"] = float(group in equal or answer == 0)
-        torch.save(saved, job / f"{rollout}.pt")
+    for row, sample in enumerate(saved["samples"]):
+        group, answer = divmod(row, ANSWERS)
+        response = lengths[answer] - 20
+        top = torch.randn(response, VOCABULARY, generator=generator).log_softmax(-1).topk(TOP_TOKENS)
+        sample["tokens"] = [rng.randrange(_SPECIAL_TOKENS, VOCABULARY) for _ in range(lengths[answer])]
+        sample |= {"response_length": response, "rollout_log_probs": [-math.log(VOCABULARY)] * response}
+        sample |= {"rollout_topk_token_ids": top.indices.int(), "rollout_topk_log_probs": top.values}
+        sample["reward"] = float(group % 2 == 0 or answer == 0)
+    torch.save(saved, job / "0.pt")
     return job
 
 
-def measure(job: Path, output: Path, rounds: int) -> dict[str, list[dict[str, float]]]:
-    """Return the seconds of both trainers, by figure and round. They swap their order in each round."""
+def _cpu_seconds(processes: Iterable[psutil.Process], train: Callable[[], object]) -> float:
+    before = {process: sum(process.cpu_times()[:2]) for process in processes}
+    train()
+    return round(sum(sum(process.cpu_times()[:2]) - seconds for process, seconds in before.items()), 2)
+
+
+def measure(job: Path, output: Path, options: list[str], rollouts: int) -> list[dict[str, float]]:
+    """Return the CPU seconds of both trainers in each rollout. They swap their order each time."""
     from cells import cells_of, whole_batch
     from worlds import Harness, call
 
-    seconds: dict[str, list[dict[str, float]]] = {name: [] for name in EQUAL_GROUPS}
-    with Harness(job, *OPTIONS, "--num-rollout", str(2 * rounds)) as host:
-        world = host.start()
-        batches = [(host.batch(rollout, dp_size=1), whole_batch(host, rollout)) for rollout in range(len(seconds))]
-        with cells_of(job, output, *OPTIONS, SKIP, cells=1, rollouts=2 * rounds) as (group,):
-            for rollout in range(2 * rounds):
-                number, kind = divmod(rollout, 2)
-                split, whole = batches[kind]
-                times = {}
-                for trainer in ("slime", "cell")[:: (-1) ** number]:
-                    began = time.monotonic()
-                    if trainer == "slime":
-                        call(world, "train", rollout, split)
-                    else:
-                        group.async_train(rollout, [SimpleNamespace(inner=whole)])
-                    times[trainer] = round(time.monotonic() - began, 3)
-                list(seconds.values())[kind].append(times)
+    seconds, driver = [], psutil.Process()
+    with Harness(job, *options, "--num-rollout", str(rollouts)) as host:
+        (world,) = host.start()
+        split, whole = host.batch(0, dp_size=1), [SimpleNamespace(inner=whole_batch(host, 0))]
+        with cells_of(job, output, *options, LEAN, LOW_MEMORY, cells=1, rollouts=rollouts) as (group,):
+            of_slime = {psutil.Process(process.pid) for process in world.processes}
+            of_cell = {driver, *driver.children(recursive=True)} - of_slime
+            for rollout in range(rollouts):
+                turns = [
+                    ("slime", of_slime, partial(call, [world], "train", rollout, split)),
+                    ("cell", of_cell, partial(group.async_train, rollout, whole)),
+                ]
+                seconds.append({name: _cpu_seconds(*turn) for name, *turn in turns[:: (-1) ** rollout]})
+                print(f"rollout {rollout}: {seconds[-1]}", file=sys.stderr)
     return seconds
+
+
+def figures_of(seconds: list[dict[str, float]]) -> dict[str, Any]:
+    """Return the figures that the module's docstring defines."""
+    lean: list[float] = []
+    complete: list[float] = []
+    for rollout, times in enumerate(seconds[1:], 1):
+        (lean if is_lean(rollout, 0) else complete).append(times["slime"] / times["cell"])
+    slime_s, cell_s = (sum(times[name] for times in seconds[WARM_UP_ROLLOUTS + 1 :]) for name in ("slime", "cell"))
+    return {
+        "train_speedup": round(slime_s / cell_s, 3),
+        "lean_speedup": round(median(lean), 3),
+        "lean_quartiles": [round(ratio, 3) for ratio in quantiles(lean)],
+        "complete_speedup": round(median(complete), 3),
+    }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=16, help="at least 3 (default: 16)")
+    parser.add_argument("--no-reference", action="store_true", help="train without a reference model")
+    parser.add_argument("--cycles", type=int, default=1, help=f"of {COMPLETE_EVERY} rollouts each (default: 1)")
     parser.add_argument("--output", type=Path, help="a JSON file to update")
     given = parser.parse_args()
-    if given.rounds < 3:
-        parser.error(f"--rounds must be at least 3, got {given.rounds}")
+    if given.cycles < 1:
+        parser.error(f"--cycles must be at least 1, got {given.cycles}")
     with tempfile.TemporaryDirectory() as scratch:
-        seconds = measure(write_job(Path(scratch) / "job"), Path(scratch) / "cells", given.rounds)
-    ratios = {
-        "train_speedup": [times["slime"] / times["cell"] for times in seconds["train_speedup"][1:]],
-        "overhead": [times["cell"] / times["slime"] for times in seconds["overhead"][1:]],
-    }
-    figures: dict[str, Any] = {name: round(median(own), 3) for name, own in ratios.items()}
-    figures["quartiles"] = {name: [round(x, 3) for x in quantiles(own)] for name, own in ratios.items()}
+        job = write_job(Path(scratch, "job"))
+        options = OPTIONS if given.no_reference else f"{OPTIONS} {REFERENCE} --ref-load {job}/hf"
+        rollouts = WARM_UP_ROLLOUTS + 1 + given.cycles * COMPLETE_EVERY
+        seconds = measure(job, Path(scratch, "cells"), options.split(), rollouts)
+    figures = figures_of(seconds)
     print(json.dumps(figures))
     if given.output:
-        update_json(given.output, figures | {"machine": machine(), "commit": commit(), "seconds": seconds})
+        about = {"release": RELEASE, "machine": machine(), "commit": commit(), "seconds": seconds}
+        update_json(given.output, {"no_reference" if given.no_reference else "stock": figures | about})
 
 
 if __name__ == "__main__":
