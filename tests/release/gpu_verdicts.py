@@ -49,11 +49,13 @@ COVERS = {
     "real-text": "Speed and the samples' distribution on real text, beside SGLang",
     "stock-steps": "A stock step of slime with `--run-dir`, beside slime alone",
     "slime-image-stopped": "slime's image: the stop, last save and resume of a colocated run with `--run-dir`",
-    "miles-image-stopped": "Miles' image: the stop, last save and resume of a colocated run with `--run-dir`",
+    "miles-image": "Miles' image: stops, last saves and resumes with `--run-dir`, against Miles alone",
+    "slime-image-score-centering": "slime's image: low-memory logprobs with score centering, against slime alone",
+    "slime-image-draft-model": "slime's image: SGLang's separate draft model keeps its weights through two updates",
+    "draft-steps": "A stock step of slime with `--run-dir` and a DSpark draft model, beside slime alone",
+    "long-steps": "A step of slime with score centering and long answers, beside slime alone",
     "slime-image-recorded": "slime's image: a kill and a heal, lean steps and low-memory logprobs, against slime alone",
     "slime-image-live": "slime's image: whole runs with servers",
-    "miles-image-recorded": "Miles' image: a kill and a heal, lean steps and low-memory logprobs, against Miles alone",
-    "miles-image-live": "Miles' image: whole runs with servers",
     "combined-features": "Combinations of families and features",
     "runs": "Whole runs of the built-in trainer, and weight updates",
     "training": "The built-in trainer's gradients with packing, TP, PP and CP",
@@ -67,18 +69,18 @@ COVERS = {
 #: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
 LIMITS = {
     ("sglang-4b", "196b40a8"): "The limit of 32 new HTTP samples per step has not run.",
-    ("engine", "348bd976"): "One test of the kernels did not finish. It passed at `41f1f28b`.",
+    ("engine", "348bd976"): "One test of the kernels did not finish, and has passed in a later run.",
     ("sparse-attention", "41f1f28b"): "FlashMLA is untested.",
     ("true-on-policy", "348bd976"): "Logprobs are equal to the bit, also with a TP 2 server.",
-    ("runs", "348bd976"): "Three tests of updates did not finish, and passed at `41f1f28b`. The check of free memory "
-    "passed only when it ran alone.",
-    ("ppo", "41f1f28b"): "It did not finish in 270 s, as at `348bd976`.",
-    ("draft-kernels", "41f1f28b"): "The check did not yet cover top-k and top-p.",
+    ("runs", "348bd976"): "Three tests of updates did not finish, and have passed in a later run. The check of free "
+    "memory passed only when it ran alone.",
+    ("ppo", "41f1f28b"): "It did not finish in 270 s.",
+    ("draft-kernels", "41f1f28b"): "The check of top-k and top-p has not run.",
     ("recurrent-rings", "50edc53b"): "The start check's comparison with torch has not run.",
     ("sglang-qwen3.5", "41f1f28b"): "Today's decoding kernel has not been compared.",
-    ("first-broadcast", "41f1f28b"): "Each abandoned update kept one CPU core busy. The fix has not run.",
-    ("drafts-qwen3.5-4b", "41f1f28b"): "Its simulated acceptance tripped the start check, which it no longer does.",
-    ("real-text", "348bd976"): "An earlier form of the script ran.",
+    ("first-broadcast", "41f1f28b"): "Whether an abandoned update frees its CPU core is untested.",
+    ("drafts-qwen3.5-4b", "41f1f28b"): "It has no figures, and its failure was the benchmark's own.",
+    ("real-text", "348bd976"): "Only the distribution has a valid result.",
 }
 
 

@@ -1,14 +1,14 @@
 """Run the GPU tests and benchmarks one after the other, the most important first.
 
     python benchmarks/run_gpu.py [--sglang-python COMMAND] [--sglang-setup COMMAND] [--newest-python COMMAND]
-                                 [--slime-python COMMAND] [--miles-python COMMAND] [--output runs/gpu]
-                                 [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
+                                 [--slime-python COMMAND] [--slime-main-python COMMAND] [--miles-python COMMAND]
+                                 [--output runs/gpu] [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
 STEPS is what a release needs from a GPU, in the order of what is unknown: the frameworks' real images, the recurrent models'
 exact logprobs and speed, the tests of what has changed or has never passed, the other tests, and the other figures.
 The comparisons run only with --sglang-python. Each writes its own model's weights into the temporary directory when its turn
 comes, and prints and stores each ratio as soon as it has it. The tests of torch's new NCCL backend run only with
---newest-python, and those in a framework with --slime-python or --miles-python.
+--newest-python, and those in a framework with --slime-python, --slime-main-python or --miles-python.
 The engine's tests need the extras `gpu` and `fla`.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. Before a step is stopped
@@ -57,8 +57,8 @@ class Step:
 
     Attributes:
         command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
-            folder, and {sglang} to --sglang-python, as do {newest}, {slime} and {miles} to theirs. {python}
-            is the Python that runs this script.
+            folder, and {sglang} to --sglang-python, as do {newest}, {slime}, {slime_main} and {miles} to theirs.
+            {python} is the Python that runs this script.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
         beside: Arguments of `python` that run meanwhile if there is an SGLang, and whose outcome does not count.
@@ -98,15 +98,16 @@ def _comparison(name: str, model: str, limit_s: float, *options: str, deep_gemm:
     return Step(name, _beside_sglang(model, *options, deep_gemm=deep_gemm), limit_s, "")
 
 
-def _image_tests(framework: str, cases: str) -> Step:
-    tests = f"-m pytest tests/image -k {cases} --output-dir={{out}}"
-    return Step(f"{framework}-image-{cases}", f"env ROLLOUT_PYTHON={{python}} {{{framework}}} {tests}", 600, "")
+def _image_tests(cases: str) -> Step:
+    """Return the cases of tests/image that have this in their names, in slime's image."""
+    return Step(f"slime-image-{cases}", f"env ROLLOUT_PYTHON={{python}} {{slime}} {_IMAGE_TESTS} -k {cases}", 600, "")
 
 
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
 _SPEED = "-m benchmarks.drafts.bench_speculation speed --output {out}/speculation.json --figures"
-_BENCH_STEPS = "env {slime} -m benchmarks.image.bench_steps --rollout-python {python}"
-_WHOLE_STEPS = f"{_BENCH_STEPS} --output {{out}}/../steps.json --workload short --engines"
+_IMAGE_TESTS = "-m pytest tests/image --output-dir={out}"
+_BENCH_STEPS = "-m benchmarks.image.bench_steps --rollout-python {python}"
+_WHOLE_STEPS = f"env {{slime}} {_BENCH_STEPS} --output {{out}}/../steps.json --workload short --engines"
 _NO_LOGPROBS = "--skip-logprobs"
 # The benchmarks need a GPU that nothing else uses. Their limits include writing the weights and compiling kernels.
 _RECURRENT_MODELS = (
@@ -139,22 +140,34 @@ _REAL_IMAGE = (
     # Qwen3-4B and its prompts.
     Step(
         "stock-steps",
-        f"{_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang lean-sglang lean",
+        f"env {{slime}} {_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang lean-sglang lean",
         2400,
         "",
     ),
     # A colocated run with --run-dir is stopped, saves from its offloaded trainer, and resumes with a recovery save.
-    _image_tests("slime", "stopped"),
-    _image_tests("slime", "recorded"),
+    _image_tests("stopped"),
+    # In Miles v0.2.1, every case is such a stop. --run-dir leaves low-memory logprobs off in Miles until their case has
+    # passed here.
+    Step("miles-image", f"env ROLLOUT_PYTHON={{python}} {{miles}} {_IMAGE_TESTS}", 1800, ""),
+    # Low-memory logprobs serve score centering, with our servers' top logprobs.
+    _image_tests("score-centering"),
+    # SGLang's checksums of a separate draft model stay the same, while those of the policy change.
+    _image_tests("draft-model"),
+    # The target for `lean_draft_step_ratio` is 1.8. `tokens_per_step` near 1 means that the draft model was overwritten.
+    Step(
+        "draft-steps",
+        f"env {{slime_main}} {_BENCH_STEPS} --output {{out}}/steps-draft-h200.json --engines sglang lean-draft",
+        1800,
+        "",
+    ),
+    # The script of slime's main branch, with score centering. This downloads Qwen3-4B-Instruct-2507.
+    Step("long-steps", f"env {{slime}} {_BENCH_STEPS} --output {{out}}/steps-long-h200.json --workload long", 7200, ""),
+    _image_tests("recorded"),
     # One case trains Qwen3.5 with --true-on-policy, TP 2 and the real fla.
-    _image_tests("slime", "live"),
+    _image_tests("live"),
     # The README's figures are these. Both steps write one file, so the second has ratios over the first one's SGLang.
     Step("whole-steps", f"{_WHOLE_STEPS} sglang ours", 600, ""),
     Step("whole-steps-exact", f"{_WHOLE_STEPS} plain exact", 600, ""),
-    _image_tests("miles", "stopped"),
-    # --run-dir leaves low-memory logprobs off in Miles until their case has passed here.
-    _image_tests("miles", "recorded"),
-    _image_tests("miles", "live"),
 )
 _CHANGED_OR_NEVER_PASSED = (
     # Every engine checks its sampling kernels at the start, and refuses to serve if they differ from torch.
@@ -331,7 +344,8 @@ def main() -> int:
     )
     parser.add_argument("--newest-python", metavar="COMMAND", help="a Python with a plain install of the plugin")
     parser.add_argument("--slime-python", metavar="COMMAND", help="the Python of slime's image")
-    parser.add_argument("--miles-python", metavar="COMMAND", help="the Python of Miles v0.1.0's image")
+    parser.add_argument("--slime-main-python", metavar="COMMAND", help="the Python of the image of slime's main branch")
+    parser.add_argument("--miles-python", metavar="COMMAND", help="the Python of Miles' image")
     parser.add_argument("--budget", type=float, default=float("inf"), help="total time limit in seconds")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help=", ".join(names))
     parser.add_argument("--again", nargs="+", choices=names, default=[], metavar="NAME", help="although it has passed")
@@ -350,7 +364,7 @@ def _run_steps(args: argparse.Namespace) -> int:
     here = {"commit": commit(), "machine": _machine()}
     end = time.monotonic() + args.budget
     asked: dict[str, dict[str, Any]] = {}
-    pythons = {name: vars(args)[f"{name}_python"] for name in ("sglang", "newest", "slime", "miles")}
+    pythons = {name: vars(args)[f"{name}_python"] for name in ("sglang", "newest", "slime", "slime_main", "miles")}
     setup = shlex.quote(_once(args.sglang_setup))
     for step in STEPS:
         command = step.quick if args.quick and step.quick is not None else step.command
@@ -359,7 +373,7 @@ def _run_steps(args: argparse.Namespace) -> int:
         if args.quick and step.quick_needs_gpu and here["machine"]["device"].startswith("CPU"):
             continue
         if missing := [name for name, python in pythons.items() if f"{{{name}}}" in command and not python]:
-            print(f"{step.name}: it needs --{missing[0]}-python", flush=True)
+            print(f"{step.name}: it needs --{missing[0].replace('_', '-')}-python", flush=True)
             asked[step.name] = {"status": "not run"}
             continue
         beside = step.beside.replace("{sglang}", args.sglang_python) if args.sglang_python and not args.quick else ""

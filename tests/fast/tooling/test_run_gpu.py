@@ -81,7 +81,8 @@ def test_the_stock_steps_come_first_and_a_step_that_runs_out_of_time_stops_no_ot
 
     monkeypatch.setattr(run_gpu, "run", run)
     monkeypatch.setattr(run_gpu, "_machine", dict)
-    options = ["--output", str(tmp_path), *(f"--{name}-python=P" for name in ("sglang", "newest", "slime", "miles"))]
+    pythons = ("sglang", "newest", "slime", "slime-main", "miles")
+    options = ["--output", str(tmp_path), *(f"--{name}-python=P" for name in pythons)]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
     assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
     assert "steps-stock" in ran[0] and "tests/image" in ran[1]
