@@ -17,6 +17,7 @@ COMMANDS = {
     "train": ("trainer_hooks.trainer", "run the built-in trainer"),
     "serve": ("megatron_rollout.serve", "start a rollout server"),
     "stop": ("trainer_hooks.stop", "save what a run has trained, and end it"),
+    "export": ("trainer_hooks.export", "write a run's checkpoint as a Hugging Face model"),
     "view": ("trainer_hooks.view", "open the dashboard of a run"),
     "audit": ("trainer_hooks.audit", "verify the event log of a run"),
 }

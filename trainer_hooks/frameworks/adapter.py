@@ -19,6 +19,9 @@ from typing import Any
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.targets import Feature, Targets
 
+#: Tensors with their names. This module imports no torch.
+type NamedTensors = Iterable[tuple[str, Any]]
+
 _FOLDER = re.compile(r"([a-z]+)_(\d+)_(\d+)")
 
 
@@ -53,6 +56,9 @@ class Adapter:
     has_critic_options = False
     #: Why --run-dir does not turn on --low-memory-logprobs, or "".
     against_low_memory_default = ""
+    #: Among the options in a checkpoint: one that no release with another conversion has, and the base model's path.
+    saved_mark: str
+    saved_base_option = "hf_checkpoint"
 
     # The options
 
@@ -114,6 +120,10 @@ class Adapter:
 
     def check_recording(self, args: Namespace, typed_options: Mapping[str, object]) -> None:
         """Warn if the rollouts that this launch dumps would not show the load of the real run."""
+
+    def convert_to_hf(self, options: Namespace, parameters: NamedTensors) -> NamedTensors:
+        """Convert an unwrapped model's whole parameters to Hugging Face's tensors, given a checkpoint's options."""
+        raise NotImplementedError
 
     # The servers
 

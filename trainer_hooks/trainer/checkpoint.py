@@ -338,6 +338,7 @@ class Checkpoints:
             "warmed_up": getattr(self.args, "warmed_up", None),
             "model": model_dimensions(self.args),
             "configs": getattr(self.args, "configs", {}),
+            "hf_checkpoint": self.args.hf_checkpoint and os.path.abspath(self.args.hf_checkpoint),
             "shards": shards(self.args),
             "options": self._options,
             "origin": self.args.origin,

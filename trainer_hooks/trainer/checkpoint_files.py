@@ -100,7 +100,7 @@ def has_reference(args: argparse.Namespace) -> bool:
     """Return whether the newest checkpoint in `--load` holds a reference model."""
     checkpoint, state = _newest(args, verify=False)
     files = state["files"].get("actor")
-    return bool(files and _mapped_rank(checkpoint / "actor" / min(files))["reference"])
+    return bool(files and mapped_rank(checkpoint / "actor" / min(files))["reference"])
 
 
 def _newest(args: argparse.Namespace, *, verify: bool) -> tuple[Path, dict[str, Any]]:
@@ -192,7 +192,7 @@ def check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     for role in ("actor", "critic") if args.use_critic else ("actor",):
         if files := state["files"].get(role):
             _check_weights(args, checkpoint / role, sorted(files), critic=role == "critic")
-            check_schedule(args, _mapped_rank(checkpoint / role / min(files))["scheduler"], state["rollout_id"] + 1)
+            check_schedule(args, mapped_rank(checkpoint / role / min(files))["scheduler"], state["rollout_id"] + 1)
     changed = changed_settings(state.get("configs", {}), model_configs(args))
     if changed and (goes_on(args) or saves_where_it_loads(args)):
         raise ValueError(
@@ -228,7 +228,7 @@ def _check_weights(args: argparse.Namespace, directory: Path, files: list[str], 
         source = args.critic_load or source
         tp, pp = args.critic_tensor_model_parallel_size, args.critic_pipeline_model_parallel_size
     # The ranks of a pipeline stage are consecutive.
-    stages = [_mapped_rank(directory / files[stage * len(files) // pp])["model"] for stage in range(pp)]
+    stages = [mapped_rank(directory / files[stage * len(files) // pp])["model"] for stage in range(pp)]
     if mismatch := next(weight_mismatches(stages, read_architecture(source), tp, critic=critic), None):
         raise ValueError(f"{load_option(args)}: {directory} was saved with {mismatch}; use its model and options")
 
@@ -260,7 +260,7 @@ def weight_mismatches(
     yield from (f"no {name}" for name in sorted(missing))
 
 
-def _mapped_rank(path: Path) -> dict[str, Any]:
+def mapped_rank(path: Path) -> dict[str, Any]:
     """Return the training state in a rank file, with memory-mapped tensors."""
     return migrate_rank_state(torch.load(path, map_location="cpu", weights_only=True, mmap=True))[1]
 
@@ -269,7 +269,7 @@ def _settings_of_ranks(checkpoint: Path, state: dict[str, Any]) -> dict[str, Any
     """Infer the model size and the optimizer from the first rank file, without loading its tensors."""
     if not (files := state["files"].get("actor")):
         return {}
-    rank = _mapped_rank(checkpoint / "actor" / min(files))
+    rank = mapped_rank(checkpoint / "actor" / min(files))
     embedding = rank["model"]["embedding.word_embeddings.weight"]
     is_distributed = "inner" in rank["optimizer"][0]
     settings = {"hidden_size": embedding.shape[1], "use_distributed_optimizer": is_distributed}

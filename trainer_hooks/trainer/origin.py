@@ -115,13 +115,18 @@ def _find_unfinished(args: argparse.Namespace, run: StoredRun) -> bool:
     return True
 
 
+def checkpoints_at(directory: str) -> dict[int, Path]:
+    """Return by rollout the checkpoints that a run's directory, its `--save`, or one checkpoint's own path names."""
+    path = Path(directory)
+    found = StoredRun.read(directory).checkpoints() or complete(path) or {path} & set(complete(path.parent))
+    return {rollout_of(checkpoint): checkpoint for checkpoint in found}
+
+
 def _select(args: argparse.Namespace, point: RunPoint) -> None:
-    """Find the checkpoint that `--from` names by a run's directory, its `--save`, or the checkpoint's own path."""
+    """Find the checkpoint that `--from` names."""
     if args.load is not None:
         raise ValueError(f"--from {point}: --load {args.load} also names a checkpoint to begin with; choose one")
-    path = Path(point.directory)
-    found = StoredRun.read(point.directory).checkpoints() or complete(path) or {path} & set(complete(path.parent))
-    by_rollout = {rollout_of(checkpoint): checkpoint for checkpoint in found}
+    by_rollout = checkpoints_at(point.directory)
     if not by_rollout:
         raise ValueError(f"--from {point}: there is no complete checkpoint; name a run's --output-dir or its --save")
     rollout = max(by_rollout) if point.rollout is None else point.rollout

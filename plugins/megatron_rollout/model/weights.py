@@ -313,7 +313,7 @@ def _copy_others(source: str | Path, known: Collection[str], path: Path) -> dict
     return dict.fromkeys(others, path.name)
 
 
-def _copy_description(source: str | Path, target: Path, dtype: torch.dtype) -> None:
+def copy_description(source: str | Path, target: Path, dtype: torch.dtype) -> None:
     """Copy a checkpoint's config, tokenizer, code and text, and make the config describe plain weights of `dtype`."""
     for file in Path(source).iterdir():
         describes = file.suffix in _DESCRIBING and not file.name.endswith(".index.json")
@@ -370,5 +370,5 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
                 weight_map |= _copy_others(source, weight_map, staged / f"others-{save}.safetensors")
             index = {"metadata": {}, "weight_map": weight_map}
             (staged / INDEX).write_text(json.dumps(index, indent=1, sort_keys=True))
-            _copy_description(source, staged, max(elements, key=elements.__getitem__))
+            copy_description(source, staged, max(elements, key=elements.__getitem__))
             publish(directory, last=INDEX)

@@ -33,7 +33,7 @@ LAYERS = {
         "audit view run_base",
         "trainer frameworks",
         "slime miles",
-        "compare doctor report __main__",
+        "compare doctor export report __main__",
     ],
 }
 #: The folders of `trainer_hooks.frameworks`, lowest first. The modules beside them come before all.

@@ -30,7 +30,7 @@ from trainer_hooks.stop.cli import main as stop
 from trainer_hooks.stop.ending import CANCELLED, Ending
 from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer import checkpoint, loop
-from trainer_hooks.trainer.checkpoint_files import _mapped_rank
+from trainer_hooks.trainer.checkpoint_files import mapped_rank
 from trainer_hooks.trainer.report import Report
 
 
@@ -344,7 +344,7 @@ def test_a_branch_repeats_its_parent_to_the_bit_and_leaves_it_as_it_is(tmp_path,
     assert "the actor's next learning rate is 0.0005\n" in said and "changes" not in said
     for role in ("actor", "critic"):
         old, expected, got = (
-            _mapped_rank(run / f"checkpoints/rollout-000000{rollout}/{role}/rank-00000.pt")["model"]
+            mapped_rank(run / f"checkpoints/rollout-000000{rollout}/{role}/rank-00000.pt")["model"]
             for run, rollout in ((parent, 1), (parent, 3), (branch, 3))
         )
         torch.testing.assert_close(got, expected, atol=0, rtol=0)

@@ -22,6 +22,8 @@ from trainer_hooks.frameworks.settings import Settings, describe_optimizer
 
 #: Miles' file with the first rank's part of the adapter.
 _FIRST_SHARD = "adapter/adapter_megatron_rank0.pt"
+#: PEFT ignores an adapter's tensors unless their names begin with this.
+PEFT_PREFIX = "base_model.model."
 
 
 class Manifest(TypedDict):

@@ -27,12 +27,18 @@ _MODEL_OPTIONS = """
     moe_router_topk moe_router_score_function moe_router_pre_softmax moe_router_topk_scaling_factor moe_router_num_groups
     moe_router_group_topk
 """
+_OF_CONFIG = "config.json's "
 
 
 def describe_model(args: Namespace) -> dict[str, Any]:
     """Return the settings of the actor's model that its checkpoints record: Megatron's options, and the config's."""
     config = summarize_config(view(args).hf_checkpoint)
-    return _model_options(args) | {f"config.json's {key}": value for key, value in config.items()}
+    return _model_options(args) | {_OF_CONFIG + key: value for key, value in config.items()}
+
+
+def config_settings(model: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the summary of the config within a result of `describe_model`."""
+    return {key.removeprefix(_OF_CONFIG): value for key, value in model.items() if key.startswith(_OF_CONFIG)}
 
 
 def _model_options(args: Namespace) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from megatron_rollout.patches import Original
+from trainer_hooks.frameworks.adapter import NamedTensors
 from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
 from trainer_hooks.frameworks.miles_0_1 import lora_options
 from trainer_hooks.frameworks.miles_0_1.faults import FAULTS
@@ -38,6 +39,7 @@ class _ManagerAdapter(MilesAdapter):
     tested_commits = ("78527b9102b3a5f15891128cbec3ac6c2dc4089e",)
     targets = ManagerTargets
     faults = FAULTS
+    saved_mark = "ft_components"
     absent_options = {**MilesAdapter.absent_options, **dict.fromkeys(_LATER_OPTIONS.split())}
 
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
@@ -50,6 +52,11 @@ class _ManagerAdapter(MilesAdapter):
         parser = ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--ft-components", nargs="*", default=[])
         return "--use-fault-tolerance" in words and "train" in parser.parse_known_args(words)[0].ft_components
+
+    def convert_to_hf(self, options: Namespace, parameters: NamedTensors) -> NamedTensors:
+        from trainer_hooks.frameworks.miles_0_1.export import converted
+
+        yield from converted(options, parameters)
 
     def rollout_problems(self, args: Namespace) -> list[str]:
         return problems_with(args, _served_models) + lora_options.rollout_problems(args)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from megatron_rollout.patches import Original, patched
-from trainer_hooks.frameworks.adapter import Adapter
+from trainer_hooks.frameworks.adapter import Adapter, NamedTensors
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.miles_0_2.options import problems_with, read_with
 from trainer_hooks.frameworks.miles_0_2.rules import RULES
@@ -83,6 +83,8 @@ class _WorkerAdapter(MilesAdapter):
     release = "Miles v0.2.1"
     tested_commits = ("cacb3cc0c2837ad42cfec4e327e8d39a51050b24",)
     targets = _WorkerTargets
+    saved_mark = "backend_name"
+    saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
     refusals = {
         feature: "the adapter for Miles v0.2.1 does not have that, but the one for v0.1.0 does"
         for feature in Feature
@@ -111,6 +113,11 @@ class _WorkerAdapter(MilesAdapter):
             reason = "Miles quotes the script as one word, so the launcher's name goes before the model options."
             with patched(target.owner, target.name, lambda kind: f"{script} {model(kind)}", reason=reason):
                 original(backend, request=request.model_copy(update={"train_script": "-m"}), **named)
+
+    def convert_to_hf(self, options: Namespace, parameters: NamedTensors) -> NamedTensors:
+        from trainer_hooks.frameworks.miles_0_2.export import converted
+
+        yield from converted(options, parameters)
 
     def starts_servers(self, args: Namespace) -> bool:
         return bool(args.starts_inference_engines)

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.adapter import Adapter
+from trainer_hooks.frameworks.adapter import Adapter, NamedTensors
 from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import common_problems, group_problems
@@ -46,6 +46,7 @@ class SlimeAdapter(Adapter):
     }
     rollout_functions = ("slime.rollout.sglang_rollout.generate_rollout",)
     tis_module = "slime.backends.megatron_utils.loss"
+    saved_mark = "update_weight_transport"
     #: The critic's --load and --save, once the launcher has chosen them.
     _critic_directories: dict[str, str | None] | None = None
 
@@ -75,6 +76,11 @@ class SlimeAdapter(Adapter):
         if self._critic_directories is None:
             self.targets.allocate_train_group.wrapper()(allocate_train_group)
         self._critic_directories = {"load": load, "save": save}
+
+    def convert_to_hf(self, options: Namespace, parameters: NamedTensors) -> NamedTensors:
+        from trainer_hooks.frameworks.slime_0_4.export import converted
+
+        yield from converted(options, parameters)
 
     def rollout_problems(self, args: Namespace) -> list[str]:
         problems = common_problems(args)

@@ -1,0 +1,1 @@
+"""`megatron-rollout export`: write a checkpoint of a run as a Hugging Face model, without its launch script."""
