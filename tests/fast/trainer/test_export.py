@@ -16,6 +16,7 @@ from trainer_hooks.arguments import run_point
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot
 from trainer_hooks.export import writing
 from trainer_hooks.export.cli import export
+from trainer_hooks.frameworks.checkpoints.adapters import write_for_peft
 
 TESTS = Path(__file__).parents[2]
 STORED = TESTS / "fast/migrations/stored_runs"
@@ -146,3 +147,9 @@ def test_an_adapter_gets_the_names_of_peft_or_is_refused(tmp_path):
         torch.save(saved | {name: torch.zeros(4, 64)}, file)
         with pytest.raises(ValueError, match=f"{name} .* fits no linear layer"):
             exported(tmp_path / "a/saved:0", tmp_path / "refused", base)
+
+    torch.save(saved, file)
+    write_for_peft(file.parents[1])  # As a cell does in each save.
+    torch.testing.assert_close(load_file(file.with_suffix(".safetensors")), weights, rtol=0, atol=0)
+    exported(tmp_path / "a/saved:0", tmp_path / "again", base)
+    torch.testing.assert_close(load_file(tmp_path / "again/adapter_model.safetensors"), weights, rtol=0, atol=0)

@@ -8,10 +8,12 @@ import torch
 from drawn_options import EPSILON, TOLERANCE
 from framework_runs import LIMIT_S, PYTHON
 from lora_runs import Run, make_model
-from lora_scripts import COLOCATED, COLOCATED_TP_2, manual_block, manual_options
+from lora_scripts import COLOCATED, COLOCATED_TP_2, manual_options
 from safetensors.torch import load_file
 
+from trainer_hooks.arguments import run_point
 from trainer_hooks.audit import audit
+from trainer_hooks.export.cli import export
 
 pytestmark = [
     pytest.mark.slow,
@@ -181,13 +183,15 @@ def test_colocated_cells_with_tp_2_also_send_the_base_weights_to_a_dead_cells_se
 
 
 @torch.no_grad()
-def test_the_manuals_recipe_gives_the_servers_logprobs_in_peft(colocated, tmp_path):
+@pytest.mark.parametrize("is_exported", [False, True])
+def test_the_saved_adapter_gives_the_servers_logprobs_in_peft(colocated, tmp_path, is_exported):
     import peft
     import transformers
 
-    names = dict(BASE=str(colocated.job / "hf"), ADAPTER=str(colocated.adapter_path(2)), OUTPUT=str(tmp_path))
-    exec(manual_block("python"), names)
-    model = peft.PeftModel.from_pretrained(transformers.AutoModelForCausalLM.from_pretrained(names["BASE"]), tmp_path)
+    base, adapter = str(colocated.job / "hf"), colocated.adapter_path(2)
+    if is_exported:
+        export(run_point(f"{colocated.directory}/saved:2"), adapter := tmp_path / "adapter", base)
+    model = peft.PeftModel.from_pretrained(transformers.AutoModelForCausalLM.from_pretrained(base), adapter)
     apart = colocated.scored_by(model, 3) - colocated.logprobs(3, "rollout_log_probs")
     print(f"PEFT is {apart.abs().max():.1e} from the servers")
     assert apart.abs().max() < LOGPROBS["float32"]

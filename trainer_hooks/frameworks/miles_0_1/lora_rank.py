@@ -100,6 +100,7 @@ class LoraRank(PushingRank):
         digests = [""] * dist.get_world_size()
         dist.all_gather_object(digests, Snapshot(self.state()).write(file))
         if dist.get_rank() == 0:
+            adapters.write_for_peft(checkpoint)
             adapters.write_manifest(checkpoint, self.args, digests)
             track(self.args.save, rollout)
 
