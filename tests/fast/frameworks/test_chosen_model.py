@@ -1,6 +1,7 @@
 """Which model a run trains: its initial weights, the settings that a resume keeps, and its RoPE."""
 
 import json
+import re
 import shutil
 import sys
 from argparse import Namespace
@@ -178,18 +179,50 @@ def test_without_cells_the_roles_do_not_resume_from_different_rollouts(tmp_path)
         ({}, {}, False),
         ({"rope_scaling": YARN}, {}, True),
         ({"rope_scaling": LLAMA_3_1}, {}, True),
-        ({"rope_scaling": LLAMA_3_1}, {"use_rope_scaling": True}, False),
+        ({"rope_scaling": LLAMA_3_1}, {"use_rope_scaling": True}, True),
         ({"rope_scaling": LLAMA_3_1 | {"factor": 32.0}}, {"use_rope_scaling": True}, True),
-        ({"rope_scaling": YARN}, {"megatron_to_hf_mode": "bridge"}, False),
+        ({"rope_scaling": YARN}, {"megatron_to_hf_mode": "bridge"}, True),
         ({"rope_scaling": YARN}, {"train_backend": "fsdp"}, False),
         ({"rope_scaling": YARN}, {"custom_model_provider_path": "own.model"}, False),
-        ({"rope_scaling": YARN, "model_type": "unknown"}, {}, False),
+        ({"rope_scaling": YARN, "model_type": "unknown"}, {}, True),
+        ({"rope_scaling": YARN, "model_type": "unknown"}, {"spec": ["own", "layers"]}, False),
+        ({"rope_scaling": {"rope_type": "dynamic", "factor": 2.0}, "model_type": "unknown"}, {}, False),
     ],
 )
-def test_the_trainer_gets_the_rope_scaling_that_the_framework_would_ignore(tmp_path, config, options, is_added):
+def test_the_trainer_applies_or_checks_the_rope_scaling(tmp_path, config, options, is_added):
     args = Namespace(hf_checkpoint=model(tmp_path, max_position_embeddings=16384, **config), **options)
     use_rope_scaling(mock.Mock(obstacle=lambda feature: ""), args)
     assert Settings(args).init_hooks == ("trainer_hooks.frameworks.rank.rope.install",) * is_added
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "problem"),
+    [
+        ("RotaryEmbedding", dict(rotary_percent=1.0), "by 8 and the trainer by 1,"),
+        ("RotaryEmbedding", dict(rotary_percent=1.0, rotary_base=500000, rope_scaling=True), ""),
+        ("YarnRotaryEmbedding", dict(scaling_factor=1.0), "by 8 and the trainer by 1,"),
+        ("YarnRotaryEmbedding", dict(scaling_factor=40.0), "the trainer by 40, .* --rotary-scaling-factor 8"),
+        ("YarnRotaryEmbedding", dict(scaling_factor=8.0), ""),
+    ],
+)
+def test_a_trainer_with_another_scaling_is_refused(one_rank, kind, options, problem):
+    (message,) = one_rank.run(_scaling_problem, kind, options)
+    assert re.search(problem, message) if problem else not message
+
+
+def _scaling_problem(rank, world, kind, options):
+    import torch
+    from megatron.core.models.common import embeddings
+    from megatron_ranks import use_layout
+
+    from trainer_hooks.frameworks.rank.rope import check_scaling
+
+    use_layout()
+    try:
+        check_scaling(torch.nn.Sequential(getattr(embeddings, kind)(64, use_cpu_initialization=True, **options)), 8.0)
+    except ConfigError as error:
+        return str(error)
+    return ""
 
 
 def test_a_release_without_a_hook_for_it_is_refused(tmp_path):

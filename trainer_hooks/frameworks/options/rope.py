@@ -38,12 +38,27 @@ def architecture_with_missing_rope(args: Namespace) -> Architecture | None:
     return architecture if rope and not is_passed and not has_own_options else None
 
 
+def factor_to_check(args: Namespace) -> float | None:
+    """Return the config's factor of RoPE scaling, unless the trainer has custom layers, which may apply it."""
+    options = view(args)
+    if options.train_backend == "fsdp" or options.custom_model_provider_path or options.spec:
+        return None
+    rope = summarize_config(options.hf_checkpoint).get(ROPE_SCALING, {})
+    # `dynamic` changes nothing within the model's length.
+    is_scaled = rope.get("rope_type") not in (None, "dynamic") and rope.get("factor") not in (None, 1)
+    return float(rope["factor"]) if is_scaled else None
+
+
 def use_rope_scaling(installed: Installed, args: Namespace) -> None:
-    """Make each train actor apply the scaling that it lacks. Raise ConfigError if this release has no hook for that."""
-    if view(args).debug_rollout_only or architecture_with_missing_rope(args) is None:
+    """Make each train actor apply or check the scaling. Raise ConfigError if it is missing and cannot be applied."""
+    if view(args).debug_rollout_only:
         return
-    if obstacle := installed.obstacle(Feature.ROPE_SCALING):
+    is_missing = architecture_with_missing_rope(args) is not None
+    if not (is_missing or factor_to_check(args)):
+        return
+    if not (obstacle := installed.obstacle(Feature.ROPE_SCALING)):
+        add_init_hook(args, "trainer_hooks.frameworks.rank.rope.install")
+    elif is_missing:
         problem = f"--hf-checkpoint {view(args).hf_checkpoint} scales RoPE, so the trainer would compute another model"
         remedy = f"Use {installed.adapter.release}, or --megatron-to-hf-mode bridge"
         raise ConfigError([f"{problem} than the servers. The plugin cannot correct that here: {obstacle}. {remedy}."])
-    add_init_hook(args, "trainer_hooks.frameworks.rank.rope.install")
