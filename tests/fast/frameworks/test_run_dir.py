@@ -155,6 +155,16 @@ def test_the_scripts_trained_critic_stays_with_its_actor(expand, added, kept):
     assert copied["overrides"].get("load") == kept
 
 
+def test_a_training_script_of_the_users_own_gets_no_lean_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(Installed, "_package", tmp_path / "checkout/slime")
+    (tmp_path / "checkout").mkdir()
+    for name, is_own in (("checkout/train.py", True), ("checkout/mine.py", False), ("train.py", False)):
+        (script := tmp_path / name).touch()
+        monkeypatch.setattr(sys, "argv", [str(script)])
+        reason = defaults_of(monkeypatch)[0]
+        assert not reason if is_own else reason.endswith(f"has not read: {script}")
+
+
 def defaults_of(monkeypatch, framework="slime", unread=((), ()), **given):
     """Return why lean steps, low-memory logprobs and recovery saves are off."""
     monkeypatch.setattr(defaults, "unread_code", lambda *_: UnreadCode(*unread))
@@ -230,9 +240,9 @@ def test_a_launch_script_is_not_previewed_beside_its_live_run(tmp_path):
     options = ["--run-dir", str(tmp_path), "--dry-run"]
     refuse_preview_of_live_run(options)
     (tmp_path / HEARTBEAT_FILE).write_text(str(time.time()))
-    refuse_preview_of_live_run(options[:2])
-    with pytest.raises(ConfigError, match="--dry-run would end the active run"):
-        refuse_preview_of_live_run(options)
+    for more in ("--dry-run", "--num-rollout 0", ""):
+        with pytest.raises(ConfigError, match="would end the active run"):
+            refuse_preview_of_live_run([*options[:2], *more.split()])
     with EventLog(tmp_path / "events.jsonl") as log:
         log.append("run_finished", rollouts=1)
     refuse_preview_of_live_run(options)  # The last beat is still recent.

@@ -50,7 +50,7 @@ def choose_lean_steps(installed: Installed, args: Namespace) -> str:
         return ""
     if reason := _why_no_default(args, LEAN) or installed.obstacle(Feature.LEAN_STEPS):
         return reason
-    if unread := unread_code(installed, args).step:
+    if unread := (*unread_code(installed, args).step, *installed.foreign_scripts):
         return _UNREAD.format(", ".join(unread))
     needs = needs_of(options_by_role(args)["actor"])
     if not omitted(needs):

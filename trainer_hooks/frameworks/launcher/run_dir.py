@@ -160,13 +160,15 @@ def temporary_directory() -> str:
 
 
 def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
-    """Raise ConfigError for --dry-run through a launch script while the run is active, as such scripts kill Ray first."""
+    """Raise ConfigError for any use of a launch script while its run is active, as such scripts kill Ray first."""
     given, _ = _read(job_options, f"{RUN_DIR} --output-dir")
-    for directory in given.run_dir[-1:] + given.output_dir[-1:] if "--dry-run" in job_options else ():
+    for directory in given.run_dir[-1:] + given.output_dir[-1:]:
         if time.time() - last_beat(Path(directory)) < MISSED_S and not (
             (turn := last_turn(directory)) and is_end(turn)
         ):
-            problem = f"--dry-run would end the active run in {directory}, because a launch script restarts Ray"
+            problem = (
+                f"this would end the active run in {directory} without a save, because a launch script restarts Ray"
+            )
             raise ConfigError([f"{problem} before it submits its job. First run `megatron-rollout stop {directory}`"])
 
 

@@ -19,6 +19,7 @@ from trainer_hooks.frameworks.targets import Feature
 #: The features that a user asks for.
 OPTIONS = tuple(feature for feature in Feature if feature.startswith("--"))
 _NAMED_PARTS = 3
+_OWN_SCRIPTS = ("train.py", "train_async.py")
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,15 @@ class Installed:
     def unread_files(self) -> list[str]:
         """The files in which the training step differs from the nearest one that the rules on omitted work cover."""
         return [] if self._package is None else differing_files(Source(self._package))
+
+    @property
+    def foreign_scripts(self) -> list[str]:
+        """This process's training script, unless it is the framework's own. Another may patch the trainer as it runs."""
+        script = Path(sys.argv[0])
+        if self._package is None or script.suffix != ".py" or not script.is_file():
+            return []
+        is_own = script.name in _OWN_SCRIPTS and script.resolve().parent == self._package.resolve().parent
+        return [] if is_own else [str(script)]
 
     def require(self, *features: Feature) -> None:
         """Raise ConfigError with one line for each of these features that this framework cannot run."""
