@@ -56,6 +56,8 @@ class Adapter:
     has_critic_options = False
     #: Why --run-dir does not turn on --low-memory-logprobs, or "".
     against_low_memory_default = ""
+    #: Whether the script evaluates after its last rollout, whatever the interval.
+    evaluates_last_rollout = False
     #: Among the options in a checkpoint: one that no release with another conversion has, and the base model's path.
     saved_mark: str
     saved_base_option = "hf_checkpoint"
@@ -141,6 +143,10 @@ class Adapter:
 
     def use_sglang(self, args: Namespace) -> None:
         """Adapt a run whose servers are SGLang's. Call this in the driver."""
+
+    def evaluates_at_start(self, args: Namespace) -> bool:
+        """Return whether the script evaluates before the first rollout of a resume too."""
+        return False
 
     def has_own_router(self, args: Namespace) -> bool:
         """Return whether the run has the framework's own router, and not sglang-router."""

@@ -61,6 +61,7 @@ class Options:
     dump_details: Any
     dynamic_sampling_filter_path: Any
     enable_mtp_training: Any
+    eval_interval: Any
     eval_num_gpus: Any
     eval_uses_snapshots: Any
     expert_model_parallel_size: Any

@@ -58,6 +58,7 @@ def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False)
     config = json.loads((directory / "hf" / "config.json").read_text())
     config = config.get("text_config", config)
     load = {"miles": f"--ref-load {directory}/iter_0000000", "slime": f"--load {directory}/hf"}[FRAMEWORK]
+    untie = "" if config.get("tie_word_embeddings") else "--untie-embeddings-and-output-weights"
     experts = ""
     if "num_experts" in config:
         experts = f"""
@@ -80,7 +81,7 @@ def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False)
         --kv-channels {config["head_dim"]} --vocab-size {config["vocab_size"]} --max-position-embeddings 256
         --seq-length 256 --rotary-base {int(config["rope_parameters"]["rope_theta"])}
         --swiglu --disable-bias-linear --normalization RMSNorm --norm-epsilon {config["rms_norm_eps"]} --qk-layernorm
-        --use-rotary-position-embeddings --untie-embeddings-and-output-weights --make-vocab-size-divisible-by 8
+        --use-rotary-position-embeddings {untie} --make-vocab-size-divisible-by 8
         --attention-dropout 0 --hidden-dropout 0 --accumulate-allreduce-grads-in-fp32
         --transformer-impl local --spec tests.chaos.testbed.layers spec {experts}
         --no-rope-fusion --no-masked-softmax-fusion --no-bias-swiglu-fusion --no-gradient-accumulation-fusion

@@ -128,7 +128,7 @@ class FrameworkCells:
         self._give_gpus_back()
         starts = [start for _, of_cell in sorted(self._first_rollouts.items()) for start in of_cell]
         self.next_rollout = starts[0] if view(args).start_rollout_id is None else view(args).start_rollout_id
-        if self.role == "actor" and view(args).save_hf and 0 < view(args).num_rollout <= self.next_rollout:
+        if self.role == "actor" and view(args).save_hf and view(args).num_rollout <= self.next_rollout:
             self.saver.export(self.next_rollout - 1)  # The script trains nothing, and so would export nothing.
         if self.role == "critic" or not view(args).use_critic:  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)

@@ -7,8 +7,11 @@ import functools
 import logging
 from typing import Any
 
+import ray
+
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
+from trainer_hooks.frameworks.driver.lost_evaluation import is_evaluation_lost
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
@@ -42,12 +45,21 @@ class UpdatingCells(FrameworkCells):
         if view(self.args).debug_train_only:
             return
         with self.run.trainers, self.run.timed("update"):
-            if self.run.pool is None:
+            if is_first := self.run.pool is None:
                 self.run.pool = self._pool
                 self._pool.watch(self._rescue, self._is_state_lost)
             self._update.send(self.next_rollout)
             self._has_trained = False
             self.run.begin(self.next_rollout)
+        if is_first and is_evaluation_lost(self.args, self.run.log.recovered, rollout := self.next_rollout - 1):
+            logger.warning("The evaluation after rollout %d has not finished, so it runs now.", rollout)
+            self.evaluate(rollout)
+
+    def evaluate(self, rollout_id: int) -> None:
+        """Evaluate right after a weight update. Like the script's own call, this ends if the manager dies or hangs."""
+        if view(self.args).offload_rollout:
+            ray.get(self._manager.onload_kv.remote(early=True))
+        ray.get(self._manager.eval.remote(rollout_id))
 
     def _rescue(self) -> None:
         """Send an emergency weight update to restarted servers during a rollout, because no server has the weights.

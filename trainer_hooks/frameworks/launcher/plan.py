@@ -62,8 +62,7 @@ class Plan:
         if has_cells:
             yield "Recovery saves", _feature(self.no_recovery_saves) or _recovery_interval(args)
         if exports := view(start.roles["actor"]).save_hf:
-            when = "now, from the loaded checkpoint" if has_cells and start.is_finished else "with the script's saves"
-            yield "Exports", f"to {exports}, {when}"
+            yield "Exports", _exports(exports, has_cells, start.is_finished or view(args).num_rollout == 0)
         yield from self._lean_steps(args)
         yield "Low-memory logprobs", _feature(self.no_low_memory) or "on"
         yield "Engine", _engine(args)
@@ -135,6 +134,12 @@ def _saves(args: Namespace, start: Start, has_cells: bool) -> str:
     return f"to {' and '.join(filter(None, directories))}: {', '.join(occasions)}{without}"
 
 
+def _exports(template: str, has_cells: bool, trains_nothing: bool) -> str:
+    if trains_nothing and not has_cells:
+        return "nothing, because the script saves nothing. `megatron-rollout export` converts a checkpoint"
+    return f"to {template}, " + ("now, from the loaded checkpoint" if trains_nothing else "with the script's saves")
+
+
 def _recovery_interval(args: Namespace) -> str:
     if Settings(args).measures_recovery_interval:
         return "after the first rollout, and then at the interval that loses the least time, by the measured durations"
@@ -146,7 +151,7 @@ def _engine(args: Namespace) -> str:
         return "none, because the run only trains"
     if wants_megatron(args):
         return "Megatron rollouts" + ", with --true-on-policy" * bool(args.true_on_policy)
-    return f"SGLang, because the command has no {ROLLOUTS}"
+    return f"SGLang, because the command has no {ROLLOUTS}. Whoever reaches its ports can replace its weights"
 
 
 def _counted(number: int, noun: str) -> str:

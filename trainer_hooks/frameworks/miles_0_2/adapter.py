@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import logging
+import os
 import shlex
+import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -59,6 +61,9 @@ class MilesAdapter(Adapter):
                 "the colocated run's load, leave out --rollout-num-gpus."
             )
 
+    def evaluates_at_start(self, args: Namespace) -> bool:
+        return os.path.basename(sys.argv[0]) == "train.py" and not args.skip_eval_before_train
+
     def has_own_router(self, args: Namespace) -> bool:
         router = view(args)["router"]  # v0.2.1 stores --use-miles-router as `--router miles`.
         return bool(view(args)["use_miles_router"]) or getattr(router, "value", router) == "miles"
@@ -83,6 +88,7 @@ class _WorkerAdapter(MilesAdapter):
     release = "Miles v0.2.1"
     tested_commits = ("cacb3cc0c2837ad42cfec4e327e8d39a51050b24",)
     targets = _WorkerTargets
+    evaluates_last_rollout = True
     saved_mark = "backend_name"
     saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
     refusals = {

@@ -72,6 +72,7 @@ class SupervisingManager(WatchingManager):
     """A rollout manager mixin for runs with trainer cells, which also restarts dead servers and continues without them."""
 
     _restarts_servers = True
+    _has_early_kv = False
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         keep_scores(args)
@@ -93,9 +94,12 @@ class SupervisingManager(WatchingManager):
         with self._phase("offload"):
             self._service.onload(["weights"])
 
-    def onload_kv(self) -> None:
-        with self._phase("offload"):
-            self._service.onload(["kv_cache", "cuda_graph"])
+    def onload_kv(self, early: bool = False) -> None:
+        """With `early`, the driver does this ahead of the script, whose call then does nothing."""
+        is_done, self._has_early_kv = self._has_early_kv, early
+        if not is_done:
+            with self._phase("offload"):
+                self._service.onload(["kv_cache", "cuda_graph"])
 
     def recover_updatable_engines(self) -> None:
         """Do nothing, because the supervisor restarts servers."""

@@ -1,0 +1,48 @@
+"""A launch with --num-rollout 0, which only evaluates or exports what it loads."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from argparse import Namespace
+from pathlib import Path
+
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints.directories import is_same_directory
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.restart_state import RestartState
+
+logger = logging.getLogger(__name__)
+
+
+def give_schedule(args: Namespace) -> None:
+    """Before the framework's validation, give such a launch a schedule of one step, as Megatron rejects one of none."""
+    options = view(args)
+    if options.num_rollout == 0 and (options.eval_interval or options.save_hf):
+        vars(args).update(lr_decay_iters=1, lr_warmup_iters=0, no_load_optim=True)
+        vars(args).update(weight_decay_incr_style="constant", start_weight_decay=None, end_weight_decay=None)
+
+
+def leave_run_alone(args: Namespace) -> None:
+    """Give such a launch with cells its own event log, and keep its --save-hf off any model. Raise ConfigError."""
+    options, is_restart = view(args), RestartState.current().is_restart
+    of_run = f"{args.output_dir}/hf"
+    if not is_restart:  # A restart's command names this directory.
+        args.output_dir = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    logger.warning("--num-rollout 0 loads --load %s, resumes no run, and logs to %s.", options.load, args.output_dir)
+    if not options.save_hf:
+        return
+    rollout = loaded_rollout(options_by_role(args)["actor"])
+    target = options.save_hf.format(rollout_id=-1 if rollout is None else rollout)
+    if not any(Path(target).glob("*")):
+        return
+    if target != options.save_hf or is_same_directory(target, of_run):  # The script's own option must not be an error.
+        logger.warning("%s already holds an export, which stays. For another, name a new --save-hf.", target)
+        args.save_hf = None
+    elif not is_restart:
+        raise ConfigError(
+            [f"--save-hf {target} is not empty, and --num-rollout 0 replaces no model; name a new directory"]
+        )
