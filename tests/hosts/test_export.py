@@ -4,27 +4,27 @@ import json
 import shutil
 import tarfile
 import threading
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import torch
 import transformers
+from experiment import COLOCATED, Experiment
 from framework_modules import framework_module
-from framework_runs import LIMIT_S, PYTHON, running, trained_samples, wait_until
+from framework_runs import LIMIT_S, forks, running, trained_samples
 from moe_job import make_moe_job
 from safetensors.torch import load_file, save_file
 from stored_framework_runs import STORED
 
 from megatron_rollout.model.checkpoint import HFReader
 from tests.chaos.testbed.job import NO_PROMPTS, make_job
+from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.arguments import run_point
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
-from trainer_hooks.events.log import read_events
 from trainer_hooks.export.cli import export
 from trainer_hooks.export.distributed_checkpoint import DistributedCheckpoint
-from trainer_hooks.stop.cli import stop
+from trainer_hooks.stop import STOPPED
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 GROUPED_EXPERTS = """--transformer-impl transformer_engine --spec test_true_on_policy transformer_engine_spec
@@ -116,19 +116,21 @@ def evaluate(args, rollout_id, data_source, evaluation):
 
 @pytest.mark.slow
 @pytest.mark.only("slime")
-def test_a_run_that_was_stopped_in_an_evaluation_is_exported_and_repeats_it(tmp_path):
-    job, run = make_job(tmp_path / "job"), tmp_path / "run"
-    options = f"""--run-dir {run} --num-rollout 2 --colocate --rollout-python {PYTHON} --no-lean-steps
-        --eval-interval 1 --skip-eval-before-train --eval-prompt-data words {job}/prompts.jsonl
-        --eval-function-path {__name__}.evaluate --save-debug-rollout-data {job}/{{rollout_id}}.pt
-        --save-debug-train-data {job}/trained/{{rollout_id}}_{{rank}}.pt"""
-    with running(job, log := job / "stopped.log", *options.split()) as first:
-        wait_until((run / "evaluating").exists, first, log, time.monotonic() + LIMIT_S)
-        assert stop(run, LIMIT_S)[0]
-    export(run_point(str(run)), job / "export")
-
-    launch(job, options)
-    events = [event for event in read_events(run / "events.jsonl") if event.kind == "generation_ended"]
+def test_a_run_that_was_stopped_in_an_evaluation_is_exported_and_repeats_it(tmp_path, monkeypatch):
+    job = make_job(tmp_path / "job")
+    options = f"""{COLOCATED} --num-rollout 2 --no-lean-steps --eval-interval 1 --skip-eval-before-train
+        --eval-prompt-data words {tmp_path}/prompts.jsonl --eval-function-path {__name__}.evaluate
+        --save-debug-rollout-data {job}/{{rollout_id}}.pt --save-debug-train-data {job}/trained/{{rollout_id}}_{{rank}}.pt"""
+    for name, value in forks().variables.items():
+        monkeypatch.setenv(name, value)
+    with local_nodes(gpus=1) as nodes:
+        run = Experiment(job, tmp_path, nodes.environment, options)
+        with run.launched("", STOPPED):
+            run.until((run.run / "evaluating").exists)
+            run.stop()
+        export(run_point(str(run.run)), job / "export")
+        run.launch("")
+    events = run.events("generation_ended")
     ended = [(event["rollout_id"], event["evaluation"], "scores" in event.fields) for event in events]
     assert ended == [(0, False, False), (0, True, True), (1, False, False), (1, True, True)]
     assert logprob_error(job / "export", job, 1) < 1e-5 < 1e-3 < logprob_error(job / "hf", job, 1)

@@ -17,6 +17,7 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot
 from trainer_hooks.export import writing
 from trainer_hooks.export.cli import export
 from trainer_hooks.frameworks.checkpoints.adapters import write_for_peft
+from trainer_hooks.trainer.checkpoint_files import mapped_rank
 
 TESTS = Path(__file__).parents[2]
 STORED = TESTS / "fast/migrations/stored_runs"
@@ -79,7 +80,7 @@ def test_each_checkpoint_of_an_earlier_release_is_exported(archive, tmp_path):
     unpack(archive, tmp_path)
     for point, rollout in (("ppo", 3), ("ppo/checkpoints:1", 1)):
         exported(tmp_path / point, tmp_path / str(rollout), tmp_path / "model")
-        state = torch.load(tmp_path / f"ppo/checkpoints/rollout-000000{rollout}/actor/rank-00000.pt")[1]["model"]
+        state = mapped_rank(tmp_path / f"ppo/checkpoints/rollout-000000{rollout}/actor/rank-00000.pt")["model"]
         read = HFReader(tmp_path / str(rollout))
         assert torch.equal(read.whole("model.embed_tokens.weight"), state["embedding.word_embeddings.weight"])
         assert read.files.keys() == HFReader(tmp_path / "model").files.keys()
@@ -104,13 +105,13 @@ def test_a_large_model_has_several_files_that_others_can_read(stored, monkeypatc
         (dict(run="typo"), "no such directory"),
         (dict(run="grpo", base=None), "does not say where its base model is; .* --hf-checkpoint"),
         (dict(run="grpo", base="ppo"), "has no config.json"),
-        (dict(run="grpo", base="other"), r"another model, since the run had num_hidden_layers 1 \(now 2\)"),
+        (dict(run="grpo", base="other"), r"name the model with which the run began|name the Hugging Face model"),
         (dict(run="ahead"), "rank-00000.pt is damaged"),
     ],
 )
 def test_a_refusal_changes_no_file(stored, arguments, message):
     config = shutil.copytree(stored / "model", stored / "other") / "config.json"
-    config.write_text(json.dumps(json.loads(config.read_text()) | {"num_hidden_layers": 2}))
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"intermediate_size": 32}))
     (stored / "ahead/checkpoints/rollout-0000003/actor/rank-00000.pt").write_bytes(b"PK")
     before = {path: path.is_file() and path.read_bytes() for path in stored.rglob("*")}
     with pytest.raises((ValueError, CheckpointDamaged), match=message):
