@@ -105,7 +105,7 @@ def test_a_large_model_has_several_files_that_others_can_read(stored, monkeypatc
         (dict(run="typo"), "no such directory"),
         (dict(run="grpo", base=None), "does not say where its base model is; .* --hf-checkpoint"),
         (dict(run="grpo", base="ppo"), "has no config.json"),
-        (dict(run="grpo", base="other"), r"name the model with which the run began|name the Hugging Face model"),
+        (dict(run="grpo", base="other"), r"with which the run began in --hf-checkpoint"),
         (dict(run="ahead"), "rank-00000.pt is damaged"),
     ],
 )
