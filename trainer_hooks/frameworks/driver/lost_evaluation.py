@@ -32,7 +32,8 @@ def _logged_after(events: Iterable[Event], rollout: int) -> set[str] | None:
 
     An evaluation's own number cannot tell, because the one before training also has the number of a rollout.
     """
-    kinds, trained = None, -1
+    kinds: set[str] | None = None
+    trained = -1
     for event in events:
         if event.kind == "committed":
             trained = event["rollout_id"]
