@@ -57,9 +57,9 @@ class Rank(StatefulRank):
         self.model = [layers]
         self.opt_param_scheduler = SimpleNamespace(state_dict=dict, load_state_dict=lambda state: None)
         self.weight_updater = SimpleNamespace(weight_version=0)
-        self.weights_backuper = framework_module("utils.tensor_backper").TensorBackuper.create(
-            layers.named_parameters, None
-        )
+        backuper = framework_module("utils.tensor_backper").TensorBackuper
+        weights = layers.named_parameters
+        self.weights_backuper = backuper.create(weights, None) if hasattr(backuper, "create") else backuper(weights)
         self.weights_backuper.backup("actor")
         self._switch_model = self.weights_backuper.restore
         self._onloaded = lambda phase: torch.no_grad()
