@@ -5,11 +5,15 @@ Shared memory stands in for pinned memory, which a forked writer shares with its
 
 import pytest
 import torch
-from slow_writes import differing, reloaded, save_while_training
+from cells import cells_of
+from slow_writes import ASYNC, differing, reloaded, save_while_training, slow_writer, train
 
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import background, directories
 
-SHARED = "optimizer", pytest.param("staging", marks=pytest.mark.slow)
+#: Only these releases fork a writer for each save, which shares the staging buffers. The others have a persistent worker.
+forked_writer = pytest.mark.only("slime-v0.3.1", "miles-v0.1.0")
+SHARED = "optimizer", pytest.param("staging", marks=[pytest.mark.slow, forked_writer])
 
 
 @pytest.mark.parametrize("shares", SHARED)
@@ -22,6 +26,30 @@ def test_a_load_notices_the_checkpoint_of_a_writer_with_live_tensors(dense, tmp_
     save_while_training(dense, tmp_path, shares, isolated=False)
     with pytest.raises(Exception, match="has loaded other moments or master weights"):
         reloaded(dense, tmp_path)
+
+
+@pytest.mark.only("slime-v0.4.0")
+def test_a_dead_persistent_worker_fails_one_write_and_is_replaced(dense, tmp_path):
+    class Actor(slow_writer(tmp_path / "gate", None)):
+        def kill_the_worker(self):
+            worker = background._queue()._persistent_caller.process
+            worker.kill()
+            worker.join()
+
+    options = "--save", str(tmp_path / "saved"), *ASYNC
+    with cells_of(dense, tmp_path, *options, cells=1, actor=Actor) as (group,):
+        for rollout in range(3):  # The first worker dies in a write, and the second after one.
+            train(group, rollout)
+            group.save_model(rollout)
+            if rollout == 0:
+                group._one("kill_the_worker")
+                (tmp_path / "gate").touch()
+            group.saver.complete_pending()
+            if rollout == 1:
+                group._one("kill_the_worker")
+    events = read_events(tmp_path / "events.jsonl")
+    assert [event["checkpoint"][-1] for event in events if event.kind == "checkpoint_failed"] == ["0"]
+    assert directories.tracked(tmp_path / "saved") == 2 and not any(event.kind == "cell_dead" for event in events)
 
 
 LAYOUTS = {
@@ -38,19 +66,19 @@ def test_other_layouts_reload_and_verify_their_optimizer(dense, tmp_path, name):
     at_save = save_while_training(dense, tmp_path, "optimizer", *options, **layout)
     assert differing(at_save, reloaded(dense, tmp_path, *options, **layout)) == []
 
-    common = directories.path_of(tmp_path / "saved", 0) / "common.pt"
-    state = torch.load(common, weights_only=False)
-    record = state["args"].trainer_cell_record
-    record["optimizer"] = {part: checksum + 1 for part, checksum in record["optimizer"].items()}
-    torch.save(state, common)
+    moment = max(tensor.max() for name, tensor in at_save[0].items() if "exp_avg" in name)
+    for shard in directories.path_of(tmp_path / "saved", 0).glob("*.distcp"):
+        shard.write_bytes(shard.read_bytes().replace(moment.numpy().tobytes(), (2 * moment).numpy().tobytes()))
     with pytest.raises(Exception, match="has loaded other moments or master weights"):
         reloaded(dense, tmp_path, *options, output="third", **layout)
 
 
 def test_only_what_the_writer_would_share_is_copied(monkeypatch):
     from megatron.core import dist_checkpointing
+    from megatron.core.dist_checkpointing.strategies.async_utils import AsyncCallsQueue
     from megatron.training import async_utils, checkpointing
 
+    monkeypatch.setattr(async_utils, "_async_calls_queue", AsyncCallsQueue())
     monkeypatch.setattr(dist_checkpointing, "save", lambda state, async_sharded_save=False: None)
     monkeypatch.setattr(checkpointing, "schedule_async_save", checkpointing.schedule_async_save)
     background.isolate_writer()

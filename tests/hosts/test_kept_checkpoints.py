@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from environment import RELEASE
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks, running
 from killed_runs import Kill, KilledRun
@@ -114,7 +115,7 @@ def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster
 
     run.start()
     try:
-        kill_a_writer(2)  # The process that forks one for each file.
+        kill_a_writer(2 if RELEASE == "slime-v0.3.1" else 1)  # There, one process forks another for each file.
         (tmp_path / "hold-2").unlink()
         run.until(lambda: run.events("checkpoint"))
         (tmp_path / "stall").touch()

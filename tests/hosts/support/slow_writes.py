@@ -48,7 +48,7 @@ def slow_writer(gate, shares, isolated=True):
             def write_late(*arguments, **options):
                 while not gate.exists():
                     time.sleep(0.05)
-                write(*arguments, **options)
+                return write(*arguments, **options)
 
             Writer.write_preloaded_data = staticmethod(write_late)
             if shares == "staging":

@@ -63,12 +63,28 @@ def finalize_write(*, blocking: bool) -> str:
     """Finalize a background write that has ended, or wait for it. Return why it has failed, or "". Collective."""
     from megatron.training.async_utils import maybe_finalize_async_save
 
+    _close_a_dead_worker(blocking=blocking)
     try:
         maybe_finalize_async_save(blocking=blocking)
     except CheckpointException as error:  # All ranks get the error, but only rank 0 knows its causes.
         causes = [str(cause) for cause, _ in error.failures.values()] or ["another rank's writer has failed"]
         return "a writer process has died" if "results_queue" in causes[0] else causes[0]
     return ""
+
+
+def _close_a_dead_worker(*, blocking: bool) -> None:
+    """Close megatron-core's persistent worker if it has died, because Megatron would wait for its write forever.
+
+    That write then counts as failed, and the next one starts a new worker. With `blocking`, wait for a write or the death.
+    """
+    queue = _queue()
+    if (caller := getattr(queue, "_persistent_caller", None)) is None or caller.process is None:
+        return
+    if blocking and queue.get_num_unfinalized_calls():
+        while caller.cur_item is None and caller._persistent_comp_q.empty() and caller.process.is_alive():
+            caller.process.join(0.1)  # The driver's timeout for a save bounds this wait.
+    if not caller.process.is_alive():
+        caller.close(abort=True)
 
 
 def _write_or_die(write: Callable[..., object], *arguments: object, **options: object) -> None:
