@@ -46,6 +46,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         )
     if report.counts.get("inexact"):
         print("note: some steps ran with fewer cells or other shards, so the run is not bitwise reproducible")
+    if report.counts.get("steps of the framework"):
+        print(
+            "note: the framework itself took the steps. The log shows that each rollout was trained once, and from which "
+            "checkpoint. It cannot show which cell trained a sample, or that the cells' weights agree"
+        )
     if torn:
         print("note: the last line was cut off while it was written, and was ignored")
     counts = {name: f"{name}={count}" for name, count in report.counts.items()}

@@ -55,7 +55,7 @@ class MembershipRules(Rules):
     def on_attempt(self, event: Event) -> Problems:
         quorum_id, members = self._quorums.get(event["role"], (0, set()))
         cells, expected = list(event["cells"]), sorted(cell for (_, cell), _ in members)
-        if (event["quorum_id"], cells) != (quorum_id, expected):
+        if self.run.get("votes", True) and (event["quorum_id"], cells) != (quorum_id, expected):
             yield f"{Attempt.from_dict(event.fields)} is opened to cells {cells}; quorum {quorum_id} is {expected}"
 
     def on_cell_dead(self, event: Event) -> Problems:

@@ -116,7 +116,8 @@ class StepRules(Rules):
         tried.decision = event["decision"]
         if tried.decision == "commit":
             objections = dict(event["votes"])
-            if missing := [cell for cell in tried.cells if objections.get(cell) != ""]:
+            voters = tried.cells if self.run.get("votes", True) else ()
+            if missing := [cell for cell in voters if objections.get(cell) != ""]:
                 yield f"{attempt} has a decision to commit without the vote of cells {missing}"
             if attempt.step in self._promised or self._stands(attempt.step):
                 yield f"{attempt.step} has a decision to commit a second time"
@@ -133,6 +134,9 @@ class StepRules(Rules):
         if self._promised.pop(step, None) is None:
             yield f"{step} is committed a second time"
         trained = Counter(sample for shard in tried.shards.values() for sample in shard)
+        if not self.run.get("votes", True):
+            self.counts["steps of the framework"] += 1
+            trained = Counter(samples)
         if twice := [repr(sample) for sample, count in trained.items() if count > 1]:
             yield f"{attempt}: trained in more than one shard: {', '.join(twice[:5])}"
         if trained.keys() != set(samples) or len(trained) != len(samples):

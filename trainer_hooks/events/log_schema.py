@@ -37,9 +37,11 @@ KINDS: dict[str, Kind] = {
         "A driver started or resumed. trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
         "`weights` after each committed version and each weight update (default true). colocated: trainer cell i is "
         "rollout cell i, and they die together. generates: whether samples come from rollout cells of this run "
-        "(default true). model: its name, for display. save: the built-in trainer's --save, relative to this log.",
+        "(default true). model: its name, for display. save: the built-in trainer's --save, relative to this log. "
+        "votes: false if the framework itself takes the steps. A rollout is then logged as one step, without shards, "
+        "votes and quorums.",
         {"run": str, "trainer_cells": int, "rollout_cells": int},
-        {"resumed": bool, "checksums": bool, "colocated": bool, "generates": bool, "model": str, "save": str},
+        dict.fromkeys(("resumed", "checksums", "colocated", "generates", "votes"), bool) | {"model": str, "save": str},
         durable=True,
     ),
     "generated": Kind("A rollout cell finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),

@@ -36,6 +36,9 @@ class Adapter:
     targets: type[Targets]
     #: The features that this adapter does not have, each with the reason.
     refusals: Mapping[Feature, str] = {}
+    #: The features that the framework has itself, and that the adapter only turns on. The shared rules of such a feature,
+    #: its hooks and its gate for unread code do not apply.
+    native_features: tuple[Feature, ...] = ()
 
     #: The options of `option_view.Options` and of the shared rules that this release lacks, each with the value that its
     #: behavior implies.
@@ -52,6 +55,10 @@ class Adapter:
     tis_module = ""
     #: The files beside Megatron's tracker file by which the framework recognizes a model in --load.
     model_files: tuple[str, ...] = ()
+    #: The file below --save in which those data sources keep their position after a rollout.
+    position_file = "rollout/global_dataset_state_dict_{}.pt"
+    #: Whether the framework itself omits the samples whose advantage is zero.
+    omits_zero_advantages = False
     #: Whether the critic's optimizer has options of its own, which the actor's checkpoint records.
     has_critic_options = False
     #: Why --run-dir does not turn on --low-memory-logprobs, or "".
@@ -67,6 +74,10 @@ class Adapter:
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
         """Call the framework's parser, and return (the options, what the script receives)."""
         return (args := parse()), args
+
+    def script_options(self, args: Namespace, parsed: Any) -> object:
+        """Return what the script receives, given both results of `read` once the launcher has changed `args`."""
+        return parsed
 
     def absent_option(self, args: object, name: str) -> object:
         """Return the value of an option that is no attribute of `args`. Raise KeyError for an unknown one.
@@ -167,6 +178,9 @@ class Adapter:
 
         Return None if it needs none. Otherwise, make the loss read them from `SealedLogits` until the stack is closed.
         """
+    def with_nuclei(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the arguments of `get_log_probs_and_entropy`, with any nuclei in `top_p_token_ids` and its offsets."""
+        return arguments
 
     def has_old_logprob_pass(self, args: Namespace) -> bool:
         """Return whether the policy's old logprobs get a forward pass, in a run that does not take the rollout's."""

@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, track
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
-from trainer_hooks.frameworks.rank.state import _without
+from trainer_hooks.frameworks.rank.saving import options_off
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.targets import Target
 
@@ -83,7 +83,7 @@ def test_a_save_that_must_be_synchronous_is_so_for_megatron(start_rank, monkeypa
     queue = SimpleNamespace(maybe_finalize_async_calls=lambda *_, **__: uses_of_writer.append(True))
     monkeypatch.setattr(async_utils, "_async_calls_queue", queue)
     start_rank(args := options_with(async_save=True))
-    with _without(args, ["async_save", "save_hf"]):
+    with options_off(args, ["async_save", "save_hf"]):
         async_utils.maybe_finalize_async_save()
     assert uses_of_writer == []
     async_utils.maybe_finalize_async_save()

@@ -27,7 +27,7 @@ from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver import cell_group
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.rank import state
+from trainer_hooks.frameworks.rank import saving, state
 from trainer_hooks.frameworks.restart import last_save
 from trainer_hooks.frameworks.settings import SETTINGS, Settings
 
@@ -149,7 +149,7 @@ class _Handle:
 
     def __getattr__(self, name):
         def remote(*arguments, **options):
-            with mock.patch.object(state, "finalize_write", self._rank.finalize_write):
+            with mock.patch.object(saving, "finalize_write", self._rank.finalize_write):
                 return getattr(self._rank, name)(*arguments, **options)
 
         return SimpleNamespace(remote=remote)

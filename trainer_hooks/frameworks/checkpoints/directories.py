@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from megatron_rollout.runtime.directories import write_atomically
 from megatron_rollout.runtime.threads import in_daemon_thread, wait_until
+from trainer_hooks.frameworks.adapter import adapter
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.
 TRACKER = "latest_checkpointed_iteration.txt"
@@ -52,7 +53,7 @@ def path_of(directory: str, rollout: int) -> Path:
 
 def position_file(directory: str, rollout_id: int) -> Path:
     """Return the file in which the frameworks' own data sources save their position in the dataset."""
-    return Path(directory, f"rollout/global_dataset_state_dict_{rollout_id}.pt")
+    return Path(directory, adapter().position_file.format(rollout_id))
 
 
 def open_samples_file(directory: str, rollout_id: int | None) -> Path:

@@ -34,10 +34,10 @@ from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
-from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.live_groups import can_restart, live_groups
-from trainer_hooks.frameworks.driver.run import Run, run_of
+from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
+from trainer_hooks.frameworks.driver.scheduled_saves import ScheduledSaves
 from trainer_hooks.frameworks.driver.shares import sample_ids, split_batch
 from trainer_hooks.frameworks.driver.skipping import Omissions, longest_trained, zero_share
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
@@ -46,7 +46,7 @@ from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_ce
 from trainer_hooks.frameworks.loss_inputs import check_numbers
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import Settings, roles_in
+from trainer_hooks.frameworks.settings import roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
@@ -57,7 +57,7 @@ from trainer_hooks.stop.listener import listener
 _ALL_ROLES = "training of this rollout"
 
 
-class FrameworkCells:
+class FrameworkCells(ScheduledSaves):
     """Presents trainer cells to the training script as one train group. Each framework has a subclass.
 
     A subclass starts the actors and builds the micro-batches. The arguments are those of the framework's train group.
@@ -97,7 +97,7 @@ class FrameworkCells:
         """Start all cells, and return the first rollout ID of each rank."""
         self._manager = rollout_manager
         args = self.args
-        self.run: Run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
+        self.run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
         load_own_checkpoint(args, self.role)  # A role may have its own --load and --save.
         self.run.may_start[self.role].set()
         replaceable = args.num_trainer_cells > 1 and args.max_cell_restarts > 0 and self._pg[0] is not None
@@ -364,33 +364,6 @@ class FrameworkCells:
     def _scheduler(self) -> tuple[BuildDpSchedule, str]:
         """Return the framework's `build_dp_schedule`, and the key under which its shards hold the global batch sizes."""
         raise NotImplementedError
-
-    def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
-        return self._save(rollout_id, force_sync, for_recovery=False)
-
-    def _save(self, rollout_id: int, force_sync: bool, *, for_recovery: bool, keep: bool = False) -> list[object]:
-        saving = self.run.saving(self.args, self.role, rollout_id, for_recovery=for_recovery)
-        with self.run.trainers, saving as restarts, self.run.timed("save"):
-            return self.saver.save(rollout_id, force_sync or restarts, for_recovery=for_recovery, keep=keep)
-
-    def _finalize_save(self, rollout_id: int) -> None:
-        if self.saver.finalize():  # A critic has already passed its turn to save this rollout.
-            rollout = rollout_id + (self.role == "actor" and bool(view(self.args).use_critic))
-            self.run.makes_up_after[rollout] = self.run.makes_up_after.get(rollout) or self.saver.has_lost_script_save
-
-    def _save_for_recovery(self, rollout_id: int) -> None:
-        """Save a recovery checkpoint after a rollout, if one is due and the training script does not save this rollout."""
-        makes_up = rollout_id in self.run.makes_up_after
-        is_timely = self.run.save_timer.is_due(rollout_id) and Settings(self.args).measures_recovery_interval
-        is_wanted = makes_up or is_timely or is_recovery_due(self.args, rollout_id)
-        is_due = is_wanted and not script_saves_after(self.args, rollout_id)
-        if is_due and self.run.allows_recovery_save(self.args, rollout_id):
-            if is_timely and not self.has_finite_weights():  # The checkpoint might replace the run's only sound one.
-                return self.run.skip_recovery_save(rollout_id)
-            force_sync = makes_up or rollout_id + 1 == view(self.args).num_rollout
-            self._save(rollout_id, force_sync, for_recovery=True, keep=self.run.makes_up_after.get(rollout_id, False))
-            if self.saver.latest != rollout_id and not self.saver.is_writing:
-                self.run.skip_recovery_save(rollout_id)
 
     @property
     def is_within_rollout(self) -> bool:

@@ -124,11 +124,11 @@ class ManagerWatch:
             logger.warning("The run ends, because %s. The rollout manager's stacks:\n%s", cause, self._stacks())
 
     def _stacks(self) -> str:
-        identity, node = _process_of(self._manager)
+        identity, node = process_of(self._manager)
         return stacks_of([identity], [node], "manager")
 
     def _kill(self, cause: str) -> None:
-        identity, node = _process_of(self._manager)
+        identity, node = process_of(self._manager)
         try:
             stacks = self._stacks()
             logger.warning("The rollout manager is killed, because %s. Its stacks:\n%s", cause, stacks)
@@ -139,7 +139,7 @@ class ManagerWatch:
                 RemoteExits([identity], [node]).wait(_KILL_S)
 
 
-def _process_of(actor: ActorHandle) -> tuple[Identity, str]:
+def process_of(actor: ActorHandle) -> tuple[Identity, str]:
     """Return an actor's process identity and Ray node. The host name is empty, so the process is reached through Ray."""
     actors = require("ray._private.state", "actors", reason="Only Ray's tables know the process of a silent actor.")
     info = actors(actor._actor_id.hex())

@@ -19,6 +19,7 @@ from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import EventLog
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
@@ -31,6 +32,7 @@ from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.targets import Feature
 from trainer_hooks.run_base import RunBase
 from trainer_hooks.stop.ending import Ending
 from trainer_hooks.stop.listener import listener
@@ -58,6 +60,8 @@ class Run(RunBase[TrainGroup]):
         self.is_first_launch = self.history.first is None and not earlier
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
+        if Feature.CELLS in adapter().native_features:
+            started["votes"] = False
         resumed = self.history.first is not None
         super().__init__(log, self.history.ledger, faults, resumed=resumed, **started)
         self.pruner = Pruner()

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from megatron_rollout import __version__
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.optimizer_options import changed_options
@@ -77,6 +78,8 @@ class Plan:
             return
         needs = needs_of(options_by_role(args)["actor"])
         skips = f" {SKIP} omits its samples in every rollout." if args.skip_zero_advantages else ""
+        if adapter().omits_zero_advantages:
+            skips = " The framework omits the samples whose advantage is zero in every rollout, where that is safe."
         yield "Lean steps", f"on. {describe(needs)}{skips}"
         if metrics := describe_metrics(needs):
             yield "Their metrics", metrics

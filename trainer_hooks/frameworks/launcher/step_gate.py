@@ -83,9 +83,10 @@ def unread_code(installed: Installed, args: Namespace) -> UnreadCode:
 def refuse_unread_code(installed: Installed, args: Namespace) -> None:
     """Raise ConfigError if several cells or --low-memory-logprobs would run unread code, unless the user vouches for it."""
     gated = []
-    if (args.num_trainer_cells or 1) > 1:
+    native = installed.adapter.native_features
+    if (args.num_trainer_cells or 1) > 1 and CELLS not in native:
         gated.append((f"{CELLS} {args.num_trainer_cells}", _INDEPENDENT, "use one cell"))
-    if args.low_memory_logprobs:
+    if args.low_memory_logprobs and LOW_MEMORY not in native:
         gated.append((LOW_MEMORY, _SOFTMAX, "leave the option out"))
     if not gated or view(args).debug_rollout_only or not (unread := unread_code(installed, args)):
         return

@@ -62,7 +62,7 @@ def needs_of(args: Namespace) -> Needs:
             args
         ):
             needs[Work.OLD_LOGPROBS] = adapter().needing_old_logprobs(args)
-    if not view(args).skip_zero_advantages:
+    if not (view(args).skip_zero_advantages or adapter().omits_zero_advantages):
         needs[Work.ZEROS] = _needing_zeros(args)
     everything = _needing_everything(args)
     return {work: everything or options for work, options in needs.items()}

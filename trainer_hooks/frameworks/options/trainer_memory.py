@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if, wants_megatron
@@ -27,7 +28,7 @@ def use_memory_hooks(args: Namespace) -> None:
     Raises:
         ConfigError: The run cannot use --low-memory-logprobs.
     """
-    if args.low_memory_logprobs:
+    if args.low_memory_logprobs and LOW_MEMORY not in adapter().native_features:
         raise_if(rule_problems(args, LOW_MEMORY), LOW_MEMORY)
         add_init_hook(args, "trainer_hooks.frameworks.rank.low_memory.install")
     has_cells = args.num_trainer_cells is not None

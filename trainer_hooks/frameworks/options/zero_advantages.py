@@ -24,7 +24,7 @@ _SAFE_HOOKS = frozenset(
     for name in (
         *("agent_function", "async_data_buffer", "config", "convert_samples_to_train_data", "generate_function"),
         *("eval_rollout_log_function", "inference_engine_provider", "megatron_post_save_hook", "reward_post_process"),
-        *("rm", "rollout_log_function", "update_weight_post_write"),
+        *("rm", "rollout_log_function", "update_weight_post_write", "checkpointer", "weight_transfer_protocol"),
     )
 )
 _LOSS_COEFFICIENT = re.compile(r"\w+_loss_coeff?")

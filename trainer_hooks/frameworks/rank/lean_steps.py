@@ -46,8 +46,8 @@ def install(args: Namespace) -> None:
 
 def _omit_reference(args: Namespace, until: ExitStack) -> None:
     """Omit the reference pass and its metric. The reference weights stay, and --ref-update-interval updates them."""
-    until.callback(setattr, args, "use_kl_loss", view(args).use_kl_loss)
-    args.use_kl_loss = False
+    until.callback(vars(args).update, use_kl_loss=view(args).use_kl_loss)
+    vars(args).update(use_kl_loss=False)  # A framework may have frozen its options.
 
     @adapter().targets.switch_model.wrapper(until)
     def switch_except_to_reference(original: Original, rank: object, target_tag: str) -> None:

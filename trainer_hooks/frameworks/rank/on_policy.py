@@ -48,17 +48,17 @@ def patch_actor(args: Namespace) -> None:
     keep_router_biases_in_float32()
 
     @adapter().targets.setup_model.wrapper()
-    def setup_exact_model(original: Original, args: Namespace, role: str = "actor", **options: object) -> Any:
+    def setup_exact_model(original: Original, given: Namespace, role: str = "actor", **options: object) -> Any:
         """Make the policy exact."""
         from megatron_rollout.model.exact.probe import fingerprint
         from megatron_rollout.model.exact.training import make_exact
 
-        built = original(args, role, **options)
+        built = original(given, role, **options)
         if role == "actor":
             architecture = read_architecture(view(args).hf_checkpoint)
             # Only a KL term and the frameworks' own checks compare the reference model with the policy.
             is_compared = bool(view(args).kl_coef or view(args).kl_loss_coef or view(args).ci_test)
-            logprobs = _Logprobs(architecture.vocab_size, exact_reference=is_compared)
+            logprobs = _Logprobs(args, architecture.vocab_size, exact_reference=is_compared)
             chunks, optimizer = unwrap_model(built[0]), built[1]
             for chunk in chunks:
                 use_checkpoint_rope(chunk, architecture)
@@ -77,7 +77,8 @@ class _Logprobs:
     `is_on` says whether the current forward pass is exact.
     """
 
-    def __init__(self, vocab_size: int, *, exact_reference: bool = True) -> None:
+    def __init__(self, args: Namespace, vocab_size: int, *, exact_reference: bool = True) -> None:
+        self._args = args
         self._responses = Responses()
         self._exact_reference = exact_reference
         self._vocab_size = vocab_size
@@ -102,10 +103,11 @@ class _Logprobs:
         """Compute logprobs as the rollout does."""
         if not self.is_on:
             return ordinary(logits, **options)
-        if unknown := [name for name in unknown_arguments(options) if name not in _TOP_P_ARGUMENTS]:
+        given = adapter().with_nuclei(options)
+        if unknown := [name for name in unknown_arguments(given) if name not in _TOP_P_ARGUMENTS]:
             warnings.warn(_UNKNOWN_SOFTMAX.format(", ".join(unknown)), stacklevel=1)
             return ordinary(logits, **options)
-        self._latest = self._exact(logits.hidden if isinstance(logits, SealedLogits) else logits.detach(), options)
+        self._latest = self._exact(logits.hidden if isinstance(logits, SealedLogits) else logits.detach(), given)
         result = ordinary(logits, **options)
         columns = result[1] if isinstance(result, tuple) else result
         pairs = zip(self._latest, columns["log_probs"], strict=True)
@@ -160,7 +162,7 @@ class _Logprobs:
 
     def _step(self, ordinary: Original, *arguments: Any, **options: object) -> Any:
         """Report the largest difference from the rollout's logprobs."""
-        args, rollout_id, step_id, *_ = arguments
+        _, rollout_id, step_id, *_ = arguments
         self.is_on = True
         self._differences = []
         result = ordinary(*arguments, **options)
@@ -171,7 +173,7 @@ class _Logprobs:
             if not (largest := float(maximum)) < 0:
                 result[0][_METRIC] = largest
                 if group.rank() == mpu.get_tensor_model_parallel_rank() == 0:
-                    must_match = _are_current(args, rollout_id) and (self._has_old_logprobs or step_id == 0)
+                    must_match = _are_current(self._args, rollout_id) and (self._has_old_logprobs or step_id == 0)
                     level, remark = (logging.WARNING, _UNEXPECTED) if must_match and largest else (logging.INFO, "")
                     logger.log(level, _DIFFERENCE + remark, largest)
         return result

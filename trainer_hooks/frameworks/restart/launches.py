@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import os
 import sys
 from argparse import Namespace
@@ -21,6 +22,11 @@ from trainer_hooks.frameworks.restart_state import RestartState
 
 #: The options of this process's run with trainer cells, once the script has parsed them.
 _cell_runs: list[Namespace] = []
+
+
+def runs_as_command() -> bool:
+    """Return whether this process was started as `python -m trainer_hooks.<framework>`, so that it can be run again."""
+    return ("-m", f"trainer_hooks.{adapter().package}") in itertools.pairwise(sys.orig_argv)
 
 
 def watch_launch(args: Namespace) -> None:
@@ -66,3 +72,11 @@ def handle_failure(error: BaseException | None, *, is_command: bool = True) -> N
     """Call `end_launch`, if this process has a run with trainer cells."""
     if _cell_runs:
         end_launch(_cell_runs[-1], error, is_command=is_command)
+
+
+def end_before_teardown(error: BaseException | None) -> None:
+    """Call `handle_failure` from a script that is about to end its trainer, which the last save needs. This is final."""
+    try:
+        handle_failure(error, is_command=runs_as_command())
+    finally:
+        _cell_runs.clear()

@@ -209,7 +209,7 @@ class TimedWorld(World):
             mock.patch.object(servers, "Servers", Servers),
             mock.patch.object(service, "LinkServer", link),
             mock.patch.object(manager_watch, "ray", SimpleNamespace(kill=self.kill_manager)),
-            mock.patch.object(manager_watch, "_process_of", lambda actor: (("", 0), "")),
+            mock.patch.object(manager_watch, "process_of", lambda actor: (("", 0), "")),
         )
         patching.world = self
         try:
