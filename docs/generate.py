@@ -64,15 +64,16 @@ def rejected_options() -> Iterator[str]:
     from trainer_hooks.frameworks.options.rules import RULES
 
     adapters = [adapter_of(*release) for release in reversed(release_folders())]
-    tables = {"all frameworks": RULES}
-    for adapter in adapters:  # The releases of a framework may share one table.
-        if not any(table is adapter.rules for table in tables.values()):
-            tables[" and ".join(other.release for other in adapters if other.rules is adapter.rules)] = adapter.rules
-    for feature in dict.fromkeys(feature for table in tables.values() for feature in table):
+    for feature in dict.fromkeys(name for table in (RULES, *(one.rules for one in adapters)) for name in table):
         yield f"\n## With `{feature}`"
-        for title, table in tables.items():
+        exempt = " and ".join(one.release for one in adapters if feature in one.native_features)
+        lists = {"all frameworks" + (exempt and f" but {exempt}"): RULES.get(feature, ())}
+        for one in adapters:  # The releases of a framework may share a list.
+            rules = one.rules.get(feature, ())
+            lists[" and ".join(other.release for other in adapters if other.rules.get(feature, ()) is rules)] = rules
+        for title, listed in lists.items():
             flags: dict[str, list[str]] = {}
-            for rule in table.get(feature, ()):
+            for rule in listed:
                 allowed = " or ".join(f"`{value}`" for value in rule.allowed)
                 flags.setdefault(rule.remedy, []).append(f"`{rule.flag}`" + (allowed and f" except {allowed}"))
             if flags:

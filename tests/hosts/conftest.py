@@ -23,6 +23,11 @@ from tests.chaos.testbed import no_gpu  # noqa: E402
 #: What the mark `only` can name.
 TARGETS = ("slime", "miles", *RELEASES)
 collect_ignore = ["lora", "miles_only"] if no_gpu.FRAMEWORK == "slime" else []  # They import Miles.
+if no_gpu.IS_MILES_0_2:  # It has its own cells and workers, and the other files test ours.
+    _SHARED = ("conftest.py", "test_doctor_probe.py", "test_features_start.py", "test_run_dir.py")
+    collect_ignore = [path.name for path in HERE.iterdir() if path.name not in (*_SHARED, "miles_0_2")]
+else:
+    collect_ignore.append("miles_0_2")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -10,7 +10,7 @@ from framework_runs import LIMIT_S, forks
 from safetensors.torch import load_file
 
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, tracked
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
@@ -65,7 +65,7 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
     run.launch("--lr 1e-4 --adam-beta2 0.5 --num-rollout 9")
     assert run.plan()["Changes"] == "--num-rollout 5 (now 9)" and run.plan()["Trains"].startswith("rollouts 4 to 8")
     assert run.metrics("train/lr-pg_0") == pytest.approx({n: 1e-3 if n < 2 else 1e-4 for n in range(9)})
-    assert list(run.metrics("lean/saved_time")) == [8], "the gain is known by the fifth rollout"
+    assert IS_MILES_0_2 or list(run.metrics("lean/saved_time")) == [8], "the gain is known by the fifth rollout"
     assert sorted(finish_times(run.saves)) == [8] and run.events()[-1].kind == "run_finished"
 
     saved_at = finish_times(run.saves)

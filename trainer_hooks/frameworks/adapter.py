@@ -178,6 +178,7 @@ class Adapter:
 
         Return None if it needs none. Otherwise, make the loss read them from `SealedLogits` until the stack is closed.
         """
+
     def with_nuclei(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the arguments of `get_log_probs_and_entropy`, with any nuclei in `top_p_token_ids` and its offsets."""
         return arguments

@@ -358,7 +358,7 @@ def _without_cluster():
     with (
         mock.patch.object(run_base, "StoreServer", lambda host: None),
         mock.patch.object(ray.util, "get_node_ip_address", lambda: "127.0.0.1"),
-        mock.patch.object(state, "dist", SimpleNamespace(get_rank=lambda: 0, get_world_size=lambda: 1)),
+        mock.patch.object(saving, "dist", SimpleNamespace(get_rank=lambda: 0, get_world_size=lambda: 1)),
         mock.patch("os.fsync", lambda descriptor: None),
         mock.patch.dict(resume._resumed, clear=True),
         mock.patch.object(Run, "current", None),

@@ -23,11 +23,11 @@ from trainer_hooks.frameworks.releases.training_step import KNOWN_FUNCTIONS, KNO
 #: The modules that build the model and the micro-batches, and that run the passes. A framework has only some of them.
 PASSES = [
     *(f"backends.megatron_utils.{name}" for name in ("actor", "data", "model", "model_provider")),
-    "backends.training_utils.data",
+    *("backends.training_utils.data", "backends.training_utils.data.rollout"),
 ]
 #: The modules of the advantages and losses. What these import from the framework belongs to the step too. The imports of
 #: utilities are not followed, because they lead to trackers and dashboards.
-LOSSES = ["backends.megatron_utils.loss", "backends.training_utils.loss"]
+LOSSES = ["backends.megatron_utils.loss", "backends.training_utils.loss", "backends.training_utils.loss.objective"]
 #: The specs and trainer functions that we have read. Each uses only the TP and CP groups, keeps no state between steps, and
 #: leaves the logits alone. No spec attaches a loss. The mismatch helper can normalize its weights, but within a micro-batch.
 FUNCTIONS = {

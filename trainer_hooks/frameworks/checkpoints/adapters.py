@@ -3,6 +3,8 @@
 iter_0000009/adapter/              Miles' own files, which lack Adam's moments and the master weights
 iter_0000009/trainer_state/        for each rank of a cell, the state that a heal would copy
 iter_0000009/trainer_state.json    the `Manifest`, which is written last
+
+Where Miles' own files hold the optimizer too, there is no `trainer_state/`, and the manifest has no digests.
 """
 
 from __future__ import annotations
@@ -20,10 +22,10 @@ from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import Settings, describe_optimizer
 
-#: Miles' file with the first rank's part of the adapter.
-_FIRST_SHARD = "adapter/adapter_megatron_rank0.pt"
 #: PEFT ignores an adapter's tensors unless their names begin with this.
 PEFT_PREFIX = "base_model.model."
+#: A file that Miles writes with each adapter: the first rank's part of it, or in newer releases its training state.
+_OWN_FILES = ("adapter/adapter_megatron_rank0.pt", "adapter/training_state.json")
 
 
 class Manifest(TypedDict):
@@ -109,5 +111,6 @@ def identity_of(checkpoint: Path) -> str:
 
 
 def _adapter_digest(checkpoint: Path) -> str:
-    with open(checkpoint / _FIRST_SHARD, "rb") as file:
+    name = next((name for name in _OWN_FILES if (checkpoint / name).exists()), _OWN_FILES[0])
+    with open(checkpoint / name, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -12,6 +12,7 @@ from argparse import Namespace
 from dataclasses import dataclass
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import TRUST_STEP
@@ -83,7 +84,7 @@ def unread_code(installed: Installed, args: Namespace) -> UnreadCode:
 def refuse_unread_code(installed: Installed, args: Namespace) -> None:
     """Raise ConfigError if several cells or --low-memory-logprobs would run unread code, unless the user vouches for it."""
     gated = []
-    native = installed.adapter.native_features
+    native = adapter().native_features
     if (args.num_trainer_cells or 1) > 1 and CELLS not in native:
         gated.append((f"{CELLS} {args.num_trainer_cells}", _INDEPENDENT, "use one cell"))
     if args.low_memory_logprobs and LOW_MEMORY not in native:

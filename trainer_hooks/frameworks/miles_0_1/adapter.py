@@ -14,6 +14,7 @@ from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
 from trainer_hooks.frameworks.miles_0_1 import lora_options
 from trainer_hooks.frameworks.miles_0_1.faults import FAULTS
 from trainer_hooks.frameworks.miles_0_1.lora_start import use_loaded_adapter
+from trainer_hooks.frameworks.miles_0_1.rules import RULES
 from trainer_hooks.frameworks.miles_0_1.targets import ManagerTargets
 from trainer_hooks.frameworks.miles_0_2.adapter import MilesAdapter
 from trainer_hooks.frameworks.miles_0_2.options import problems_with, read_with
@@ -29,8 +30,8 @@ _FLAG = re.compile(r"--[\w-]+")
 _OF_BOTH_PASSES = ("ppo_kl", "pg_clipfrac", "ess_ratio", "ois", "opsm_clipfrac")
 #: The options of features that came with later releases.
 _LATER_OPTIONS = """
-    cluster_backend custom_advantage_function_path megatron_config_path multimodal_token_space_processing
-    rollout_routed_expert_format rollout_top_logprobs_num router use_output_store worker_comm_backend
+    cluster_backend custom_weight_transfer_protocol_path multimodal_token_space_processing rollout_routed_expert_format
+    rollout_top_logprobs_num router use_output_store worker_comm_backend
 """
 
 
@@ -40,6 +41,7 @@ class _ManagerAdapter(MilesAdapter):
     targets = ManagerTargets
     faults = FAULTS
     saved_mark = "ft_components"
+    rules = RULES
     absent_options = {**MilesAdapter.absent_options, **dict.fromkeys(_LATER_OPTIONS.split())}
 
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:

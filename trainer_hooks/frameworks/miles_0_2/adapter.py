@@ -7,32 +7,37 @@ import logging
 import os
 import shlex
 import sys
-from argparse import ArgumentParser, Namespace
+from argparse import Namespace
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from megatron_rollout.patches import Original, patched
 from trainer_hooks.frameworks.adapter import Adapter, NamedTensors
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.miles_0_2.options import problems_with, read_with
+from trainer_hooks.frameworks.miles_0_2.options import problems_with
 from trainer_hooks.frameworks.miles_0_2.rules import RULES
+from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.args import add_launcher_arguments, raise_if, wants_megatron
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
-from trainer_hooks.frameworks.servers.process import server_command
-from trainer_hooks.frameworks.targets import Feature, Target, Targets
+from trainer_hooks.frameworks.targets import Feature
 
 logger = logging.getLogger(__name__)
-
-_COMMANDS = "miles.utils.external_utils.command_utils"
 
 
 class MilesAdapter(Adapter):
     """What Miles v0.2.1 shares with v0.1.0."""
 
     package = "miles"
-    rules = RULES
-    absent_options: Mapping[str, object] = dict.fromkeys(("update_weight_start_version", "update_weight_transport"))
+    absent_options: Mapping[str, object] = dict.fromkeys(
+        (
+            "custom_advantage_function_path",
+            "megatron_config_path",
+            "use_miles_router",
+            "true_on_policy_contract",
+            "update_weight_start_version",
+            "update_weight_transport",
+        )
+    )
     rollout_functions = (
         "miles.rollout.sglang_rollout.generate_rollout",
         "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn",
@@ -73,47 +78,56 @@ class MilesAdapter(Adapter):
         return int(options.sglang_router_port if hasattr(options, "sglang_router_port") else options.port)
 
 
-class _WorkerTargets(Targets):
-    parse_args = Target("miles.utils.arguments", "parse_args")
-    validate_args = Target("miles.utils.arguments", "miles_validate_args")
-    load_function = Target("miles.utils.function_registry", "load_function")
-    execute_train = Target(f"{_COMMANDS}.base_backend", "BaseCommandBackend.execute_train")
-    submit_job = Target(f"{_COMMANDS}.ray_backend.backend", "RayCommandBackend._execute_train_inner")
-    model_options = Target(f"{_COMMANDS}.ray_backend.backend", "shell_safe_model_args")
-    create_engines = Target("miles.ray.specs.inference", "InferenceEngineSpec.create", Feature.ROLLOUTS)
-    create_controller = Target("miles.ray.specs.inference", "InferenceControllerSpec.create", Feature.ROLLOUTS)
-
-
 class _WorkerAdapter(MilesAdapter):
     release = "Miles v0.2.1"
     tested_commits = ("cacb3cc0c2837ad42cfec4e327e8d39a51050b24",)
-    targets = _WorkerTargets
     evaluates_last_rollout = True
     saved_mark = "backend_name"
     saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
+    targets = WorkerTargets
+    rules = RULES
     refusals = {
-        feature: "the adapter for Miles v0.2.1 does not have that, but the one for v0.1.0 does"
-        for feature in Feature
-        if feature is not Feature.ROLLOUTS
+        Feature.AHEAD: "Miles v0.2.1 has its own way to run ahead, which is train_async.py with --fully-async",
+        Feature.DUMP_SETTINGS: "the dumps of Miles v0.2.1 hold no settings",
+        Feature.OPEN_SAMPLES: "Miles v0.2.1 saves its open samples itself",
+        Feature.START_CHECK: "the driver checks each worker as it calls it",
     }
+    native_features = (Feature.CELLS, Feature.LOW_MEMORY)
+    tis_module = "miles.backends.training_utils.loss.hub.corrections"
+    position_file = "rollout/{}/data_source/state.pt"
+    omits_zero_advantages = True
 
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
-        flat, parsed = read_with(parse, _refuse_fault_tolerance, _take_our_options)
-        flat.sglang = parsed.sglang
-        return flat, parsed
+        from trainer_hooks.frameworks.miles_0_2.configuration import read
+
+        return read(parse, {})
+
+    def script_options(self, args: Namespace, parsed: Any) -> object:
+        from trainer_hooks.frameworks.miles_0_2.configuration import final_config
+
+        return final_config(args, parsed)
+
+    def absent_option(self, args: object, name: str) -> object:
+        """A train actor keeps Megatron's options in `args.backend`, and ours only in its init hook."""
+        hooks = sys.modules.get(f"{__package__}.hooks")
+        for options in (vars(args).get("backend"), hooks and hooks.rank_options):
+            if options is not None and hasattr(options, name):
+                return getattr(options, name)
+        is_megatron = vars(args).get("train_backend", "megatron") == "megatron"
+        return super().absent_option(args, name) if is_megatron else None
 
     def submit(self, options: str) -> None:
-        @self.targets.execute_train.wrapper()
+        @WorkerTargets.execute_train.wrapper()
         def execute_train(
             original: Original, backend: object, train_args: str, *given: object, **named: object
         ) -> None:
             """Append the plugin's options."""
             original(backend, f"{train_args} {options}", *given, **named)
 
-        @self.targets.submit_job.wrapper()
+        @WorkerTargets.submit_job.wrapper()
         def submit_launcher(original: Original, backend: object, *, request: Any, **named: object) -> None:
             """Make launch scripts submit the launcher."""
-            target = self.targets.model_options
+            target = WorkerTargets.model_options
             model = target.get()
             script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
             reason = "Miles quotes the script as one word, so the launcher's name goes before the model options."
@@ -139,28 +153,24 @@ class _WorkerAdapter(MilesAdapter):
         return problems
 
     def use_servers(self, args: Namespace) -> None:
-        from trainer_hooks.frameworks.miles_0_2.engines import use_command
+        from trainer_hooks.frameworks.miles_0_2.engines import use_our_servers
 
-        use_command(server_command(args))
+        use_our_servers(args)
 
+    def use_trainer_cells(self, args: Namespace) -> None:
+        from trainer_hooks.frameworks.miles_0_2.checkpointer import follow_run
 
-def _take_our_options(args: Namespace, given: Namespace) -> Namespace:
-    """Return a copy of all options, and remove ours from those that Miles freezes."""
-    flat = copy.copy(args)
-    for name in vars(add_launcher_arguments(ArgumentParser()).parse_args([])):
-        delattr(args, name)
-    return flat
+        follow_run(args)
 
+    def with_nuclei(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        if (masks := arguments.get("rollout_sampling_mask")) is None:
+            return arguments
+        ids, offsets = zip(*(mask._as_tensors() for mask in masks), strict=True)
+        return {**arguments, "rollout_sampling_mask": None, "top_p_token_ids": ids, "top_p_token_offsets": offsets}
 
-def _refuse_fault_tolerance(args: Namespace) -> None:
-    """Reject fault tolerance for our servers, before Miles' own checks recommend an unsupported weight transport."""
-    components = set(args.ft_components or ["rollout"]) if args.use_fault_tolerance else set()
-    if wants_megatron(args) and components - {"train"}:
-        raise_if(
-            [
-                "--use-fault-tolerance: Miles v0.2.1 cannot replace our servers; leave it out, or give --ft-components train"
-            ]
-        )
+    def has_old_logprob_pass(self, args: Namespace) -> bool:
+        """Miles omits that pass itself wherever it can."""
+        return False
 
 
 ADAPTER = _WorkerAdapter()

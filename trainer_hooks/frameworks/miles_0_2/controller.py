@@ -1,28 +1,17 @@
-"""The inference controller for Miles v0.2.1, whose worker manager imports it by name."""
+"""Miles' trainer controller in a run with an event log. Its worker manager imports this class by name."""
 
 from __future__ import annotations
 
-import asyncio
-from typing import Any
+from miles.ray.train.group import TrainerController
 
-from miles.ray.rollout.inference_controller import InferenceController
-
-from trainer_hooks.frameworks.servers.process import check_backend
+from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.health import first_line
 
 
-class CheckingController(InferenceController):
-    """Verifies that the engines are Megatron servers."""
+class DiagnosingController(TrainerController):
+    """Tells the driver why the last cell has failed. Ray does not carry the cause of an exception."""
 
-    _backend_checked = False
-
-    async def start_update_weights(self, *given: Any, **named: Any) -> Any:
-        """Start a weight update. Raise RuntimeError if the engines are not Megatron rollout servers."""
-        engines = await super().start_update_weights(*given, **named)
-        try:
-            for client in () if self._backend_checked else engines.rollout_engines:
-                await asyncio.to_thread(check_backend, client.server_url, client.api_key, self.args)
-        except Exception:  # Miles needs the update lock to shut down.
-            await self.abort_update_weights()
-            raise
-        self._backend_checked = True
-        return engines
+    def _make_all_cells_failed_error(self, message: str, *, cause: BaseException | None = None) -> Exception:
+        error: Exception = super()._make_all_cells_failed_error(first_line(cause) if cause else message, cause=cause)
+        vars(error)["diagnosis"] = diagnose(cause)
+        return error

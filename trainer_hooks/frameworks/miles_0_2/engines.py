@@ -1,14 +1,34 @@
-"""Make Miles' worker manager start Megatron servers."""
+"""Make Miles' worker manager start Megatron servers, and follow the servers of either engine from the driver."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+import contextlib
+import functools
+import shlex
+from argparse import Namespace
 from typing import Any
 
-from miles.ray.specs.inference import InferenceControllerSpec, InferenceEngineSpec
+from miles.ray.specs.inference import POOL_CATEGORY_INFERENCE_ENGINE, InferenceEngineSpec
 
-from megatron_rollout.patches import patch
+from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE
+from megatron_rollout.patches import Original
+from trainer_hooks.cells.supervision.cell import State
+from trainer_hooks.frameworks.admin_token import admin_token
+from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.miles_0_2.options import engine_command
+from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.workers import Handle, Pool, checks, last_output, watched
+from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
+from trainer_hooks.frameworks.servers.process import check_backend, server_command
+
+#: The entry of a server's description from which Miles' clients take the admin token. Miles does not log it.
+_TOKEN = "sglang_admin_api_key"
+_MOVES = ("offload", "offload_kv", "offload_weights", "onload", "onload_kv", "onload_weights")
+_WAITS = ("init", "prepare_rollout", "prepare_eval", "pause_generation", "continue_generation", "flush_cache")
+
+servers = Pool(category=POOL_CATEGORY_INFERENCE_ENGINE, side="rollout")
 
 
 class MegatronEngineSpec(InferenceEngineSpec):
@@ -17,21 +37,111 @@ class MegatronEngineSpec(InferenceEngineSpec):
     server_command: list[str]
 
     def launch_command(self, ctx: object) -> str:
+        if token := self.partial_static_meta.values[_TOKEN]:
+            _pass_token(shlex.join(self.server_command), token)
         return engine_command(super().launch_command, self.server_command, ctx)
 
 
-def use_command(command: Sequence[str]) -> None:
-    """Make Miles start its engines with `command`, and verify that it did. Call this in the driver."""
-    engines, controller = InferenceEngineSpec.create, InferenceControllerSpec.create
-    checking = {"worker_class": "trainer_hooks.frameworks.miles_0_2.controller.CheckingController"}
+@functools.cache
+def _pass_token(command: str, token: str) -> None:
+    """In the worker manager, give the token to the servers. Ray would log the variables that a specification names."""
 
-    def create_engines(config: object) -> list[Any]:
-        return [MegatronEngineSpec(**dict(spec), server_command=list(command)) for spec in engines(config)]
+    @WorkerTargets.call_worker.wrapper()
+    def run_with_token(original: Original, worker: object, method: str, /, **options: Any) -> None:
+        """Put the admin token into a server's environment."""
+        if command in options.get("cmd", ""):
+            options["envs"] = options["envs"] | {ADMIN_TOKEN_VARIABLE: token}
+        original(worker, method, **options)
 
-    def create_controller(config: object) -> Any:
-        return controller(config).model_copy(update=checking)
 
-    patch(
-        InferenceEngineSpec, "create", staticmethod(create_engines), reason="Start Megatron servers instead of SGLang."
-    )
-    patch(InferenceControllerSpec, "create", staticmethod(create_controller), reason="Verify the engines' backend.")
+def use_our_servers(args: Namespace) -> None:
+    """Make Miles start Megatron servers. Call this in the driver, which may choose its admin token later."""
+    watch_servers(args)
+    create = WorkerTargets.create_engines.get()
+
+    def with_command(spec: Any) -> MegatronEngineSpec:
+        meta = spec.partial_static_meta
+        meta = meta.model_copy(update={"values": meta.values | {_TOKEN: admin_token() or meta.values[_TOKEN]}})
+        return MegatronEngineSpec(**dict(spec) | {"partial_static_meta": meta}, server_command=server_command(args))
+
+    replacement = staticmethod(lambda config: list(map(with_command, create(config))))
+    WorkerTargets.create_engines.replace(replacement, reason="Start Megatron servers instead of SGLang.")
+
+
+def watch_servers(args: Namespace) -> None:
+    """End the launch if a server fails in its start. With an event log, also do so once Miles has lost its servers."""
+    if "servers" in checks:
+        return
+    checks["servers"] = functools.partial(_check_servers, args)
+
+    @WorkerTargets.start_workers.wrapper()
+    def start_and_look(original: Original, *arguments: object, **options: object) -> object:
+        """Note the servers' processes, which Miles forgets when one exits."""
+        manager = original(*arguments, **options)
+        servers.look()
+        return manager
+
+    @WorkerTargets.inference_handle.wrapper()
+    def watched_handle(original: Original, **options: object) -> InferenceHandle:
+        """Notice a dead server, for which Miles would wait."""
+        return InferenceHandle(original(**options), args)
+
+
+def _check_servers(args: Namespace, probes: bool) -> None:
+    if InferenceHandle.has_served and Run.current is None:
+        return
+    servers.look(probes=probes)
+    dead = [server for server in servers.cells.values() if not server.alive]
+    problem = ""
+    if dead and not InferenceHandle.has_served:
+        output = last_output(dead[0])
+        problem = f"rollout server {dead[0].index} has exited in its start ({output.rpartition('\n')[2]})\n{output}"
+    elif dead and "rollout" not in (args.ft_components or ()):
+        problem = f"rollout server {dead[0].index} has died, and Miles cannot replace it in this run"
+    elif InferenceHandle.has_served and servers.cells and not servers.ready:
+        problem = "no rollout server that has the weights is left"
+    if problem:
+        Handle.is_abandoned = True
+        raise NoLiveEngines(problem)
+
+
+class InferenceHandle(Handle):
+    """The driver's handle on Miles' inference controller."""
+
+    #: Whether the servers have got their first weights.
+    has_served = False
+
+    def __init__(self, handle: Any, args: Namespace) -> None:
+        super().__init__(handle)
+        self._args = args
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self.handle, name)
+
+        async def call(*arguments: object, **options: object) -> object:
+            with Run.current.timed("offload") if Run.current and name in _MOVES else contextlib.nullcontext():
+                return await watched(method(*arguments, **options))
+
+        return call if name in (*_MOVES, *_WAITS) else method
+
+    async def start_update_weights(self, **options: object) -> Any:
+        """Start a weight update. Raise RuntimeError if the engines are not the Megatron servers that were asked for."""
+        engines = await watched(self.handle.start_update_weights(**options))
+        try:
+            for client in engines.rollout_engines if wants_megatron(self._args) and not self.has_served else ():
+                await asyncio.to_thread(check_backend, client.server_url, client.api_key, self._args)
+        except Exception:  # Miles needs the update lock to shut down.
+            await self.handle.abort_update_weights()
+            raise
+        return engines
+
+    async def end_update_weights(self, **options: Any) -> object:
+        """End a weight update, after which the servers that it has reached generate."""
+        servers.look()
+        updated = options["snapshot_cell_id_to_hashes"].keys() - set(options["failed_cell_ids"])
+        for name, server in servers.cells.items():
+            if server.alive and (name in updated or not self.has_served):  # Some models take no updates.
+                server.state = State.READY
+        result = await watched(self.handle.end_update_weights(**options))
+        InferenceHandle.has_served = True
+        return result

@@ -22,11 +22,12 @@ def _sends_adapter(args: Namespace) -> bool:
     return not view(args)["lora_train_only"]
 
 
-def _several_ranks_save_asynchronously(args: Namespace) -> bool:
-    options = view(args)
-    is_asynchronous = options.async_save and not options.lora_rank  # Cells save an adapter themselves.
-    return bool(is_asynchronous and options.actor_num_nodes * options.actor_num_gpus_per_node > args.num_trainer_cells)
+def _has_our_protocol(args: Namespace) -> bool:
+    return str(view(args)["custom_weight_transfer_protocol_path"]).startswith(f"{__package__}.")
 
+
+NEEDS_OUR_CELLS = "it needs our own trainer cells, which only Miles v0.1.0 gets; leave it out"
+SEVERAL_CELLS = f"{CELLS} above 1"
 
 RULES: dict[str, list[Rule]] = {
     ROLLOUTS: [
@@ -35,7 +36,7 @@ RULES: dict[str, list[Rule]] = {
             "--update-weight-transfer-mode",
             "without --colocate, servers get their weights by broadcast; use broadcast",
             allowed=("broadcast", "broadcast_packed"),
-            when=lambda args: not view(args).colocate,
+            when=lambda args: not (view(args).colocate or _has_our_protocol(args)),
         ),
         Rule("--cluster-backend", "the launcher supports only Ray workers; use ray", ("ray",)),
         Rule("--worker-comm-backend", "the launcher supports only Ray workers; use ray", ("ray",)),
@@ -47,30 +48,32 @@ RULES: dict[str, list[Rule]] = {
         Rule("--multi-lora", "a cell serves one adapter; train one at a time", when=_sends_adapter),
     ],
     CELLS: [
+        Rule("--train-backend", "only Megatron's checkpoints are known to the plugin; use megatron", ("megatron",)),
+        Rule("--cluster-backend", "the driver follows Ray's actors; use ray", ("ray",)),
+        Rule("--worker-comm-backend", "the driver follows Ray's actors; use ray", ("ray",)),
+        Rule("--deploy-component", "the driver follows only the workers that it has started; use all", ("all",)),
+        Rule("--custom-checkpointer-path", "the plugin's own takes its place; leave out one of the two"),
+        Rule("--megatron-config", "the plugin would not know each trainer's options; give them on the command line"),
+        Rule("--num-critic-only-steps", "the plugin cannot resume those steps in this release; use Miles v0.1.0"),
+        Rule("--multi-lora", "the plugin resumes only one adapter; train one at a time"),
         Rule(
-            "--stream-optimizer-state-to-disk",
-            "several cells would overwrite each other's files, and no heal could copy them; use --optimizer-cpu-offload",
-            when=lambda args: args.num_trainer_cells > 1,
+            "--lora-rank", "a critic cannot resume beside an adapter; leave out one", when=lambda args: args.use_critic
         ),
+        *rules_for("--control-port --inject-fault --check-weights", NEEDS_OUR_CELLS),
+        Rule("--on-cell-failure wait", "Miles' own cells always continue; leave it out"),
         Rule(
-            "--custom-megatron-post-save-hook-path",
-            "with --async-save, a cell of several ranks hangs in its first save; leave one of them out",
-            when=_several_ranks_save_asynchronously,
+            "--dist-ckpt-optim-fully-reshardable",
+            "Megatron cannot load the precision-aware optimizer from such a checkpoint; leave it out",
+            when=lambda args: args.use_precision_aware_optimizer and not args.optimizer_cpu_offload,
         ),
-        *rules_for(
-            "--keep-old-actor --multi-lora --enable-witness --check-weights --control-server-port "
-            "--rematerialize-param-from-master-weight",
-            "trainer cells do not support this in Miles; leave it out",
-        ),
-        Rule("--train-backend", "trainer cells are Megatron instances; use megatron", ("megatron",)),
-        Rule("--worker-comm-backend", "trainer cells are Ray actors; use ray", ("ray",)),
-        Rule("--update-weight-transfer-mode", "any cell may have to send to any engine; use broadcast", ("broadcast",)),
-        Rule("--indep-dp", "these are Miles' own trainer cells; leave it out"),
-        Rule(
-            "--offload-train",
-            "without --colocate, offloaded weights cannot be sent; use --no-offload-train",
-            when=lambda args: not (view(args).colocate or view(args).debug_train_only),
-        ),
+    ],
+    SEVERAL_CELLS: [
+        Rule("--advantage-estimator ppo", "Miles' cells train no critic"),
+        Rule("--lora-rank", "Miles cannot heal a cell that trains an adapter"),
+        *rules_for("--calculate-per-token-loss --use-dynamic-global-batch-size", "Miles' cells do not support it"),
+        *rules_for("--use-kl-loss --kl-coef --opd-teacher-load", "Miles' cells fail to load a second model"),
+        Rule("--colocate", "Miles cannot heal a cell whose GPUs its servers share"),
+        *rules_for("--keep-old-actor", "a healed cell would lack that model"),
     ],
     LOW_MEMORY: [
         Rule("--train-backend", "only Megatron's trainer is covered; use megatron", ("megatron",)),

@@ -1,0 +1,95 @@
+"""What Miles v0.2.1 gets for our options, and what the launcher refuses there. No job starts."""
+
+import importlib
+import sys
+import tarfile
+
+import pytest
+from installed_framework import start
+from scripts import alone
+from stored_framework_runs import STORED
+
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.adapter import adapter, installed_adapter, use_adapter
+from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.options.rules import RULES
+
+pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.contract]
+ENGINE = "--rollout-backend megatron"
+CELLS = "--num-trainer-cells 2 --actor-num-gpus-per-node 2"
+ONE_STEP = "--global-batch-size 16 --use-dynamic-batch-size --max-tokens-per-gpu 256"
+SERVERS = ["rollout", "weight_update"]
+
+
+@pytest.fixture
+def words(dense, tmp_path):
+    importlib.import_module("miles.backends.megatron_utils.actor")  # The forked processes share the import.
+    return lambda line: options(
+        dense, *live_options(dense), *line.replace("DIR", str(tmp_path)).split(), generates=True
+    )
+
+
+def configuration(words, names):
+    """Return these fields of the frozen configuration that Miles' script receives."""
+    sys.argv = ["train.py", *words]
+    install(installed_adapter("miles"))
+    config = importlib.import_module("miles.utils.arguments").parse_args()
+    fields = importlib.import_module("trainer_hooks.frameworks.miles_0_2.hooks").flattened_config(config)
+    return {name: fields[name] for name in names}
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        (
+            ENGINE,
+            dict(use_fault_tolerance=False, update_weight_transfer_mode="broadcast", custom_checkpointer_path=None),
+        ),
+        ("--run-dir DIR", dict(ft_components=SERVERS, indep_dp=False, log_probs_backend="torch")),
+        ("--run-dir DIR --colocate --use-fault-tolerance", dict(use_fault_tolerance=False)),
+        (f"--run-dir DIR {CELLS} {ONE_STEP}", dict(ft_components=["train", *SERVERS], indep_dp=True)),
+        ("--low-memory-logprobs", dict(log_probs_backend="fused")),
+        ("--lean-steps --use-kl-loss", dict(zero_advantage_has_no_gradient=True, use_kl_loss=True)),
+        ("--lean-steps --use-kl-loss --kl-loss-coef 0.1", dict(zero_advantage_has_no_gradient=False)),
+    ],
+)
+def test_an_option_turns_on_the_feature_of_miles(words, line, expected):
+    assert alone(configuration, words(line), list(expected)) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "remedy"),
+    [
+        (CELLS, "use --global-batch-size 16"),
+        (f"{CELLS} {ONE_STEP} --colocate", "With --run-dir alone, a failure restarts the run"),
+        (f"{ENGINE} --max-rollouts-ahead 1", "train_async.py with --fully-async"),
+        ("--run-dir DIR --skip-zero-advantages", "use --lean-steps"),
+        ("--run-dir DIR --control-port 0", "--control-port: it needs our own trainer cells"),
+    ],
+)
+def test_a_refusal_names_the_remedy(words, line, remedy):
+    assert remedy in alone(start, words(line)).error
+
+
+@pytest.mark.parametrize("line", ["--load DIR/save", "--num-trainer-cells 1 --output-dir DIR/a --save DIR/save"])
+def test_a_stored_run_with_the_former_dataset_position_is_sent_to_its_release(words, tmp_path, line):
+    with tarfile.open(STORED / "51cce94c-positions-run.tar.xz") as tar:
+        tar.extractall(tmp_path, filter="data")
+    assert "run the same command with Miles v0.1.0" in alone(start, words(line)).error
+
+
+def unknown_options_of_rules(words):
+    sys.argv = ["train.py", *words]
+    chosen = use_adapter(installed_adapter("miles"))
+    found = []
+    chosen.script_options = lambda args, parsed: found.append(args)
+    install(chosen)
+    importlib.import_module("miles.utils.arguments").parse_args()
+    rules = [rule for table in (RULES, adapter().rules) for rules in table.values() for rule in rules]
+    view = importlib.import_module("trainer_hooks.frameworks.option_view").view
+    return sorted({rule.flag for rule in rules if rule.name not in view(found[0])})
+
+
+def test_every_rule_names_an_option_of_this_release(words):
+    assert alone(unknown_options_of_rules, words(ENGINE)) == []

@@ -1,0 +1,246 @@
+"""Miles v0.2.1 under the launcher, on one Ray node. On synthetic samples, it must train the same weights as alone."""
+
+import functools
+import json
+import re
+import signal
+from pathlib import Path
+
+import httpx
+import pytest
+import torch
+from experiment import COLOCATED, SYNTHETIC, Experiment, weights
+from framework_runs import LIMIT_S, PYTHON, forks, job_processes
+from interpreted_kernels import servers_python, use_interpreter
+from safetensors.torch import load_file
+
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.nodes import local_nodes
+from trainer_hooks.audit import audit
+
+pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(LIMIT_S)]
+STOPPED = 130
+ROLLOUTS = 6
+SCRIPT = f"--num-rollout {ROLLOUTS} --lr-decay-style cosine"
+KL = "--use-kl-loss --kl-loss-coef 0"
+TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"
+SERVERS = f"--rollout-backend megatron --rollout-python {PYTHON} --rollout-num-gpus 2"
+QUICK = "--mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1 --rollout-health-check-interval 1"
+ONE_STEP = "--global-batch-size 16 --use-dynamic-batch-size --max-tokens-per-gpu 256"
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    return make_job(tmp_path_factory.mktemp("job"), rollouts=ROLLOUTS)
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in forks().variables.items():
+            patch.setenv(name, value)
+        with local_nodes(gpus=4) as nodes:
+            yield nodes
+
+
+@pytest.fixture(scope="module")
+def experiment(job, nodes, tmp_path_factory):
+    """Return a function that makes an `Experiment`."""
+
+    def make(*options, gpus=1, job=job, **variables):
+        folder = tmp_path_factory.mktemp("experiment")
+        return Experiment(
+            job, folder, nodes.environment | {"RAY_DEDUP_LOGS": "0"} | variables, " ".join((SCRIPT, *options)), gpus
+        )
+
+    return make
+
+
+@pytest.fixture(scope="module")
+def alone(experiment):
+    """Return a function that gives the --save of Miles' own script, without the launcher."""
+
+    @functools.cache
+    def saves(*options, **variables):
+        run = experiment(TRAIN_ONLY, *options, **variables)
+        del run._command[1:3]
+        with run.launched("", diff=f"--save {run.saves} --save-interval 100"):
+            pass
+        return run.saves
+
+    return saves
+
+
+def check_weights(saves, expected, tolerance=0.0):
+    got, expected = weights(saves, ROLLOUTS - 1), weights(expected, ROLLOUTS - 1)
+    assert expected and max(float((got[name] - expected[name]).abs().max()) for name in expected) <= tolerance
+
+
+def workers(run, kind):
+    """Return the live processes of a kind of Ray actor that have written to the launch's output."""
+    pids = dict.fromkeys(map(int, re.findall(rf"\({kind}\w* pid=(\d+)\)", run.log.read_text())))
+    own = {process.pid: process for process in job_processes()}
+    return [own[pid] for pid in pids if pid in own]
+
+
+def ranks(run):
+    return workers(run, "LoggedRank")
+
+
+def servers(run):
+    """Return the processes that Miles has started as its servers."""
+    started = [child for actor in workers(run, "CommandActor") for child in actor.children()]
+    return [process for process in started if "megatron_rollout.serve" in process.cmdline()]
+
+
+def endings(run):
+    return [(event["outcome"], event.get("saved")) for event in run.events("launch_ended")]
+
+
+@pytest.mark.contract
+def test_a_stop_a_killed_rank_and_lean_steps_train_the_weights_of_miles_alone(experiment, alone):
+    run = experiment(TRAIN_ONLY, KL)
+    with run.held_in(2) as wait, run.launched("--lean-steps", STOPPED):
+        wait()
+        run.stop()
+    run.check_nothing_is_lost(1)
+    with run.launched("--lean-steps"), run.held_in(4) as wait:
+        wait()
+        ranks(run)[0].kill()
+        run.until(lambda: run.events("cell_dead"))
+    assert endings(run) == [("stopped", 1), ("restarting", None)]
+    assert audit(run.events()).problems == [] and run.events()[-1].kind == "run_finished"
+    check_weights(run.saves, alone(KL))
+    assert 1 not in run.metrics("train/kl_loss") and 0 in run.metrics("train/kl_loss"), "only rollout 1 is lean"
+
+
+@pytest.mark.contract
+def test_the_servers_need_the_admin_token_and_a_killed_one_is_replaced_within_the_launch(experiment, nodes):
+    run = experiment(SERVERS, QUICK, "--custom-rm-path experiment.reward --num-rollout 200")
+    with run.launched("", STOPPED):
+        run.until(lambda: run.events("committed"))
+        words = servers(run)[0].cmdline()
+        url = f"http://127.0.0.1:{words[words.index('--port') + 1]}/continue_generation"
+        assert httpx.post(url, json={}, trust_env=False).status_code == 401
+        servers(run)[0].kill()
+        run.until(lambda: run.events("cell_restarted"))
+        (restart,) = run.events("cell_restarted")
+        updated = lambda event: event.seq > restart.seq and event["rollout_cell"] == restart["cell"]  # noqa: E731
+        run.until(lambda: sum(event["ok"] for event in filter(updated, run.events("refit"))) > 1)
+        run.stop()
+    assert len(run.events("run_started")) == 1
+    run.check_nothing_is_lost(run.events()[-1]["saved"])
+    assert max(run.metrics("train/train_rollout_logprob_abs_diff").values()) < 1e-5
+    token = (run.run / "admin_token").read_bytes()
+    files = [*run.folder.rglob("*"), *Path(nodes.environment["RAY_TMPDIR"]).glob("ray/session_latest/logs/**/*")]
+    assert [file.name for file in files if file.is_file() and token in file.read_bytes()] == ["admin_token"]
+
+
+@pytest.mark.contract
+def test_a_server_that_fails_in_its_start_ends_the_launch_with_its_error(experiment, tmp_path):
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\ncase "$*" in *--model-path*) echo no GPU >&2; exit 1;; esac\nexec {PYTHON} "$@"\n')
+    python.chmod(0o755)
+    run = experiment(SERVERS, f"--rollout-num-gpus 1 --rollout-python {python}")
+    with run.launched("", 1, diff=" "):
+        pass
+    assert "rollout server 0 has exited in its start (no GPU)" in run.log.read_text()
+
+
+@pytest.mark.slow
+def test_a_colocated_run_outlasts_a_killed_server_a_killed_driver_and_a_stopped_rank(experiment, alone):
+    run = experiment(SYNTHETIC, COLOCATED, "--cell-progress-timeout 10")
+    with run.launched("", -signal.SIGKILL), run.held_in(3) as wait_for_later:
+        with run.held_in(2) as wait:
+            wait()
+            servers(run)[0].kill()
+            run.until(lambda: run.events("launch_ended"))
+        wait_for_later()
+        run.driver.kill()
+    with run.launched(""):
+        with run.held_in(4) as wait:
+            wait()
+            ranks(run)[-1].suspend()
+    assert endings(run) == [("restarting", 1), ("restarting", None)]
+    assert [event["cause"] for event in run.events("cell_dead")] == ["exit", "hang"]
+    assert audit(run.events()).problems == []
+    check_weights(run.saves, alone())
+
+
+@pytest.mark.slow
+def test_a_colocated_critic_and_background_saves_resume_after_a_stop(experiment, alone):
+    run = experiment(
+        SYNTHETIC, COLOCATED, "--advantage-estimator ppo --async-save --use-persistent-ckpt-worker --save-interval 2"
+    )
+    with run.held_in(3) as wait, run.launched("", STOPPED):
+        wait()
+        run.stop()
+    run.check_nothing_is_lost(2)
+    run.launch("")
+    run.check_nothing_is_lost(ROLLOUTS - 1)
+    for suffix in ("", "_critic"):
+        check_weights(f"{run.saves}{suffix}", f"{alone('--advantage-estimator ppo')}{suffix}")
+
+
+@pytest.mark.slow
+def test_miles_own_cells_heal_a_killed_one_within_the_launch(experiment, alone):
+    run = experiment(TRAIN_ONLY, ONE_STEP, QUICK, gpus=2, TESTBED_BFLOAT16="1")
+    with run.launched("--num-trainer-cells 2"), run.held_in(4) as wait_for_later:
+        with run.held_in(2) as wait:
+            wait()
+            ranks(run)[0].kill()
+        wait_for_later()
+        run.until(lambda: run.events("cell_restarted"))
+    assert audit(run.events(), heals=1).problems == [] and not endings(run)
+    assert [len(event["cells"]) for event in run.events("attempt")][::5] == [2, 2]
+    check_weights(run.saves, alone(ONE_STEP, TESTBED_BFLOAT16="1"), tolerance=2e-3)
+
+
+@pytest.mark.slow
+def test_an_adapter_resumes_after_a_stop(experiment, alone):
+    lora = "--lora-rank 4 --lora-alpha 8 --target-modules o_proj,down_proj"
+    run = experiment(TRAIN_ONLY, lora)
+    with run.held_in(3) as wait, run.launched("", STOPPED):
+        wait()
+        run.stop()
+    run.launch("")
+    run.check_nothing_is_lost(ROLLOUTS - 1)
+    got, expected = (
+        load_file(f"{saves}/iter_0000005/adapter/adapter_model.safetensors") for saves in (run.saves, alone(lora))
+    )
+    assert expected and all(torch.equal(got[name], expected[name]) for name in expected)
+
+
+@pytest.mark.slow
+def test_train_async_resumes_with_the_rollout_that_it_had_begun(experiment, alone):
+    run = experiment(SYNTHETIC, SERVERS, "--rollout-num-gpus 1")
+    run._command[3] = run._command[3].with_name("train_async.py")
+    with run.launched("", STOPPED):
+        run.until(lambda: len(run.events("committed")) > 1)
+        run.stop()
+    run.launch("")
+    run.check_nothing_is_lost(ROLLOUTS - 1)
+    check_weights(run.saves, alone())
+
+
+def interpret(args):
+    """Run in each train actor."""
+    use_interpreter()
+
+
+@pytest.mark.slow
+def test_true_on_policy_is_exact_with_a_nucleus_and_scaled_rope(experiment, tmp_path):
+    path = make_job(tmp_path / "job") / "hf/config.json"
+    config = json.loads(path.read_text())
+    config["rope_parameters"] |= dict(rope_type="yarn", factor=4.0, original_max_position_embeddings=64)
+    path.write_text(json.dumps(config))
+    sizes = (
+        "--num-rollout 2 --rollout-batch-size 2 --rollout-max-response-len 4 --micro-batch-size 4 --rollout-num-gpus 1"
+    )
+    nucleus = "--rollout-temperature 0.8 --rollout-top-p 0.9 --rollout-top-k 8 --use-miles-router"
+    hooks = f"--custom-megatron-init-path {__name__}.interpret --custom-rm-path experiment.reward"
+    with servers_python() as python:
+        options = f"{SERVERS} --rollout-python {python} --data-pad-size-multiplier 8 --true-on-policy"
+        (run := experiment(options, sizes, nucleus, hooks, job=path.parents[1])).launch("")
+    assert run.metrics("train/train_rollout_logprob_max_diff") == {0: 0.0, 1: 0.0}
+    assert all(run.metrics("train/grad_norm").values())

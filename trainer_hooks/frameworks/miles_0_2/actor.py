@@ -1,0 +1,119 @@
+"""Miles' train actor in a run with an event log. It trains unchanged, and the driver saves through it."""
+
+from __future__ import annotations
+
+import contextlib
+from argparse import Namespace
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch.distributed as dist
+from miles.backends.megatron_utils.actor import MegatronTrainRayActor
+from miles.utils.workers.rpc.common.metadata import rpc
+
+from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.runtime.stacks import offer_stacks
+from trainer_hooks.frameworks.checkpoints.adapters import write_manifest
+from trainer_hooks.frameworks.checkpoints.background import isolate_writer
+from trainer_hooks.frameworks.checkpoints.directories import SaveReport, path_of, track
+from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
+from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.miles_0_2.hooks import plain, rank_options
+from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.rank.saving import SavingRank, options_off
+from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
+
+
+class LoggedRank(SavingRank, MegatronTrainRayActor):
+    """The train actor. `role.py` calls the methods that Miles' own class lacks."""
+
+    _has_state = False
+
+    def init(self, *arguments: object, **options: Any) -> int | None:
+        offer_stacks()
+        record = CheckpointRecord()
+        self._install(record)
+        start: int | None = super().init(*arguments, **options)
+        record.restore_schedule(self.opt_param_scheduler)
+        if options.get("recv_ckpt_src_rank") is None:
+            self.restore_reference()
+        for chunk in self.model:  # Miles itself counts only whole rollouts as progress.
+            chunk.register_forward_hook(lambda *_: self._heartbeat.bump())
+        self._has_state = True
+        return start
+
+    def _install(self, record: CheckpointRecord) -> None:
+        record.install()
+        isolate_writer()
+        load_chosen_checkpoint()
+        self._tracker = RankTracker(WorkerTargets.log.get())
+
+        @wrapper_of("megatron.training.checkpointing", "generate_state_dict")
+        def with_all_options(original: Original, *arguments: object, **options: object) -> object:
+            """Save Miles' options and ours beside Megatron's, for a resume to compare."""
+            state = original(*arguments, **options)
+            if record := vars(rank_options).get("trainer_cell_record"):  # A load calls this function too.
+                state["args"] = Namespace(**plain(rank_options) | vars(state["args"]) | {"trainer_cell_record": record})
+            return state
+
+        @WorkerTargets.save_checkpoint.wrapper()
+        def save_unless_complete(original: Original, *arguments: object, **options: object) -> None:
+            """Never overwrite a complete checkpoint. Miles also heals a cell through this function."""
+            if options.get("non_persistent_ckpt") or not self.keeps_checkpoint:
+                original(*arguments, **options)
+
+        @WorkerTargets.save_adapter.wrapper()
+        def save_with_manifest(original: Original, *arguments: object, **options: object) -> None:
+            """Complete an adapter's checkpoint, for which Miles writes no tracker file."""
+            if self.keeps_checkpoint or self._writes is None:
+                return
+            original(*arguments, **options)
+            if dist.get_rank() == 0:
+                write_manifest(path_of(rank_options.save, self._writes), rank_options, digests=())
+                track(rank_options.save, self._writes)
+
+        @WorkerTargets.log.wrapper()
+        def log_and_keep(original: Original, args: object, metrics: dict[str, float], step_key: str) -> None:
+            """Keep the metrics for `metrics.jsonl`."""
+            self._tracker.record(self._last_rollout_id, metrics, step_key)
+            original(args, metrics, step_key)
+
+    @rpc(concurrency_group="heartbeat_status")
+    def pulse(self) -> int | None:
+        """Return a number that grows while this rank works, or None if it does not have the run's state yet."""
+        return self._heartbeat.status().bump_count if self._has_state else None
+
+    def trained_samples(self) -> int:
+        """Return the position of the learning rate's schedule."""
+        return int(getattr(self.opt_param_scheduler, "num_steps", 0))
+
+    def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
+        """Log the run's health to Miles' trackers, and return the rollout's mean training metrics."""
+        return self._tracker.exchange(self.args, rollout_id, health)
+
+    def finish_wandb(self) -> None:
+        """Flush the metrics that W&B has buffered in this process."""
+        finish_wandb()
+
+    def finalize_save(self) -> SaveReport:
+        """Finalize an asynchronous save, if its files are written."""
+        with self._awake_for_collectives():
+            return self._finalize(blocking=False)
+
+    @contextlib.contextmanager
+    def _onloaded(self, phase: str) -> Iterator[None]:
+        if was_asleep := self._asleep:
+            self.wake_up()
+            if self.role == "actor":  # The memory of the weights may have no copy but this one.
+                self._switch_model("actor")
+        yield
+        if was_asleep:
+            self.sleep()
+
+    @contextlib.contextmanager
+    def _without(self, names: Sequence[str]) -> Iterator[None]:
+        with options_off(self.args, names), options_off(self.args.backend, names):
+            yield
+
+    def _loaded_with(self) -> Namespace:
+        return rank_options

@@ -1,0 +1,111 @@
+"""Read Miles' final configuration as one flat namespace, and let Miles parse again with the launcher's decisions.
+
+Miles freezes its options after it has derived others from them. A decision therefore never changes the frozen
+configuration, but goes into a second parse, ahead of Miles' validation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import io
+import logging
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from miles.backends.megatron_utils.megatron_config import resolve_args_checkpoint_load
+
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints import load_options
+from trainer_hooks.frameworks.checkpoints.directories import path_of, tracks_adapters
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
+from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.miles_0_2 import hooks
+from trainer_hooks.frameworks.miles_0_2.features import select_features
+from trainer_hooks.frameworks.miles_0_2.options import read_with
+from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted
+
+#: The launcher's resize keeps these up to date, but Miles derives them itself.
+_DERIVED = ("world_size", "data_parallel_size")
+
+
+class Parsed(NamedTuple):
+    """Miles' frozen configuration, the flat options that it had before the launcher's decisions, and Miles' parser."""
+
+    config: Any
+    options: Mapping[str, object]
+    parse: Callable[[], Any]
+
+
+def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Namespace, Parsed]:
+    """Call Miles' parser with `changes` to the command line's options. Return all options as the trainer will see them."""
+    ours = vars(add_launcher_arguments(ArgumentParser()).parse_args([]))
+
+    adapters: dict[str, object] = {}
+
+    def prepare(args: Namespace) -> None:
+        vars(args).update(changes)
+        select_features(args)
+        if args.num_trainer_cells is not None and args.lora_rank and tracks_adapters(args.load):
+            adapters.update(load=args.load, ckpt_step=args.ckpt_step)
+            args.load = args.ckpt_step = None  # Miles refuses such a --load. `_changes` names the adapter instead.
+
+    def take_our_options(args: Namespace, _: Namespace) -> Namespace:
+        flat = copy.copy(args)
+        for name in ours:  # Miles refuses an option that none of its classes has.
+            delattr(args, name)
+        return flat
+
+    args, config = read_with(parse, prepare, take_our_options)
+    vars(args).update(hooks.flattened_config(config))
+    vars(args).update(adapters)
+    if args.train_backend == "megatron" and not adapters:  # Miles does this only when it starts a trainer.
+        resolve_args_checkpoint_load(args, role="actor")
+    args.critic_load = args.critic_load or args.load
+    return args, Parsed(config, dict(vars(args)), parse)
+
+
+def final_config(args: Namespace, parsed: Parsed) -> Any:
+    """Return the configuration for Miles' script, with what the launcher has changed in `args`, and with our hooks."""
+    roles = options_by_role(args)
+    if args.num_trainer_cells is not None and args.output_dir:
+        for role, role_args in roles.items():
+            load_own_checkpoint(role_args, role)
+    config = parsed.config
+    if changes := _changes(roles["actor"], parsed):
+        with contextlib.redirect_stdout(io.StringIO()), contextlib.ExitStack() as quiet:  # The first parse has said it.
+            quiet.callback(logging.disable, logging.root.manager.disable)
+            logging.disable(logging.WARNING)
+            config = read(parsed.parse, changes)[1].config
+        final = hooks.flattened_config(config)
+        if overridden := [name for name, value in changes.items() if value and final.get(name, value) != value]:
+            flags = ", ".join(f"--{name.replace('_', '-')}" for name in overridden)
+            raise ConfigError(
+                [f"the launcher cannot choose {flags}, because Miles overrides it; see --custom-config-path"]
+            )
+    updates = hooks.our_hooks(args, roles, config)
+    if args.lean_steps and Work.REFERENCE in omitted(needs_of(args)) and args.megatron_config is None:
+        without_kl_loss = Namespace(**vars(args) | {"use_kl_loss": False})
+        updates["zero_advantage_has_no_gradient"] = WorkerTargets.may_omit_zeros.get()(without_kl_loss)
+    return config.model_copy(update=updates)
+
+
+def _changes(actor: Namespace, parsed: Parsed) -> dict[str, object]:
+    """Return the options of Miles that the launcher has changed, as Miles must get them."""
+    known = hooks.flattened_config(parsed.config).keys() - {*hooks.HOOKS, *_DERIVED}
+    changes = {name: value for name, value in vars(actor).items() if name in known and value != parsed.options[name]}
+    if actor.lora_rank and tracks_adapters(actor.load) and (rollout := loaded_rollout(actor)) is not None:
+        base = None if tracks_adapters(initial_load()) else initial_load()  # Without one, Miles takes --ref-load.
+        adapter = {"lora_adapter_path": str(path_of(actor.load, rollout) / "adapter"), "load": base}
+        changes = {name: changes[name] for name in changes.keys() - set(load_options.NAMES)}
+        return changes | adapter | {"ckpt_step": None, "start_rollout_id": None}
+    if not changes.keys().isdisjoint(load_options.NAMES):  # Miles has derived some of these from the earlier --load.
+        changes |= {name: vars(actor)[name] for name in load_options.NAMES}
+    if "critic_load" in changes and actor.critic_load == actor.load:  # Miles would also take it for --ref-load.
+        changes["critic_load"] = None
+    return changes

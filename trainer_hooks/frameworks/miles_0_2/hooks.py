@@ -1,0 +1,125 @@
+"""The functions that Miles calls through its own hooks. Each hook's configuration carries our options to its worker."""
+
+from __future__ import annotations
+
+import json
+import math
+from argparse import Namespace
+from collections.abc import Iterable, Mapping
+from numbers import Real
+from statistics import fmean
+from typing import Any
+
+from miles.utils.args.custom_function import CustomFunctionConfig
+from miles.utils.args.custom_view import compute_custom_function_config
+from miles.utils.args.schema import BaseConfig
+from miles.utils.env_report.redaction import redact_config_values
+
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.rollouts import eval_scores
+from trainer_hooks.frameworks.rollouts.episodes import record_episodes
+from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
+from trainer_hooks.frameworks.settings import SETTINGS, Settings, load_function
+
+#: Miles' option for each function of this module. Only a run with an event log has the last two.
+HOOKS = {
+    "custom_megatron_init_path": "start_rank",
+    "custom_rollout_log_function_path": "log_rollout",
+    "custom_eval_rollout_log_function_path": "log_evaluation",
+}
+#: In a train actor, all options of its role in one namespace. Its checkpoints hold them.
+rank_options = Namespace()
+#: In the rollout executor, the fields of `generation_ended` and `accepted` that the driver has not fetched, by rollout.
+_reports: dict[int, tuple[dict[str, object], dict[str, float]]] = {}
+
+
+class PluginConfig(BaseConfig):
+    """The launcher's options by role, and the script's own function for the same hook."""
+
+    megatron_rollout_options: dict[str, dict[str, Any]]
+    megatron_rollout_script_hook: CustomFunctionConfig | None
+
+
+def flattened_config(config: Any) -> dict[str, Any]:
+    """Return the fields of one of Miles' configurations beside Megatron's options, with a hook's path in its place."""
+    fields = dict(config)
+    megatron = fields["raw_megatron"].base_args if "raw_megatron" in fields else {}
+    return megatron | {name: getattr(v, "path", v) if isinstance(v, CustomFunctionConfig) else v for name, v in config}
+
+
+def plain(args: Namespace) -> dict[str, Any]:
+    """Return the options that JSON can hold, without secrets. Miles logs its configuration, and checkpoints hold it."""
+    values = {}
+    for name, value in vars(args).items():
+        try:
+            values[name] = json.loads(json.dumps(value))
+        except TypeError:  # Miles' own objects
+            continue
+    return dict(redact_config_values(values)) | {SETTINGS: vars(args)[SETTINGS]}
+
+
+def our_hooks(args: Namespace, roles: Mapping[str, Namespace], config: Any) -> dict[str, object]:
+    """Return the fields of Miles' configuration that make it call the functions that this launch needs."""
+    has_log = args.num_trainer_cells is not None and not args.debug_rollout_only
+    names = list(HOOKS)[: 3 if has_log else int(bool(Settings(args).init_hooks) and args.train_backend == "megatron")]
+    if names and any(names[0] in trainer.overrides for trainer in config.raw_megatron.trainers):
+        raise ConfigError([f"--megatron-config replaces the plugin's {names[0]}; give yours on the command line"])
+    options = {role: plain(role_args) for role, role_args in roles.items()}
+    hooks: dict[str, object] = {}
+    for name in names:
+        carried = PluginConfig(megatron_rollout_options=options, megatron_rollout_script_hook=dict(config)[name])
+        hooks[name] = CustomFunctionConfig(path=f"{__name__}.{HOOKS[name]}", config=carried)
+    if has_log:
+        hooks["custom_checkpointer_path"] = CustomFunctionConfig(path=f"{__package__}.checkpointer.RunCheckpointer")
+    return hooks
+
+
+def _options(given: Any, role: str = "actor") -> Namespace:
+    """Return all options, given the view that Miles passes to a hook. That view decides where it has the option."""
+    own = {name: value for name, value in flattened_config(given).items() if name not in PluginConfig.model_fields}
+    return Namespace(**given.megatron_rollout_options[role] | own)
+
+
+def _call_script_hook(given: Any, before: Iterable[object] = (), after: Iterable[object] = ()) -> bool:
+    hook = given.megatron_rollout_script_hook
+    return bool(hook and load_function(hook.path)(*before, compute_custom_function_config(given, hook), *after))
+
+
+def options_of_rank() -> Namespace:
+    """Return `rank_options`."""
+    return rank_options
+
+
+def start_rank(given: Any) -> None:
+    """Call the script's own init hook, and then ours."""
+    _call_script_hook(given)
+    vars(rank_options).update(vars(_options(given, given.trainer_role)))
+    for path in Settings(rank_options).init_hooks:
+        load_function(path)(rank_options)
+
+
+def log_rollout(rollout_id: int, given: Any, samples: list[Any], metrics: object, seconds: float) -> bool:
+    """Store some samples for the dashboard, and keep the rollout's statistics for the event log."""
+    args = _options(given)
+    record_episodes(args, rollout_id, samples)
+    rewards = [sample.reward and sample.get_reward_value(args) for sample in samples]
+    columns = {"reward": rewards, "response_length": [sample.response_length for sample in samples]}
+    numbers = {name: [x for x in xs if isinstance(x, Real) and math.isfinite(x)] for name, xs in columns.items()}
+    ended = GenerationTimer(args, rollout_id).ended(samples) | {"seconds": seconds}
+    _reports[rollout_id] = ended, {name: fmean(xs) for name, xs in numbers.items() if xs}
+    return _call_script_hook(given, [rollout_id], [samples, metrics, seconds])
+
+
+def log_evaluation(rollout_id: int, given: Any, datasets: Mapping[str, Any], metrics: object) -> bool:
+    """Keep an evaluation's scores for the event log."""
+    eval_scores.log_evaluation(rollout_id, _options(given), datasets, metrics)
+    return _call_script_hook(given, [rollout_id], [datasets, metrics])
+
+
+def take_report(_: object, rollout_id: int, is_evaluation: bool) -> tuple[dict[str, object], dict[str, float]]:
+    """Return what a hook has kept. The driver runs this in the executor. A rollout from a checkpoint has nothing."""
+    return (eval_scores.take_scores(rollout_id), {}) if is_evaluation else _reports.pop(rollout_id, ({}, {}))
+
+
+for _function in (start_rank, log_rollout, log_evaluation):
+    vars(_function)["config_class"] = PluginConfig

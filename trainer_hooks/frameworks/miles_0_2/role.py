@@ -1,0 +1,271 @@
+"""One role's trainer as the driver follows it: Miles' own cells take the steps, and the shared code saves and logs them."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import time
+from argparse import Namespace
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, cast
+
+import ray
+from miles.ray.specs.train import compute_trainer_pool_id
+from miles.utils.misc import split_evenly
+
+from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.supervision.calls import Call, finished_calls, outcome
+from trainer_hooks.cells.supervision.cell import Cell, State
+from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
+from trainer_hooks.cells.supervision.limits import Stopwatch
+from trainer_hooks.cells.supervision.save_watch import await_writes
+from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
+from trainer_hooks.frameworks.driver.live_groups import live_groups
+from trainer_hooks.frameworks.driver.run import run_of
+from trainer_hooks.frameworks.driver.scheduled_saves import ScheduledSaves
+from trainer_hooks.frameworks.miles_0_2.engines import servers
+from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, ask_manager, checks, watched
+from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
+from trainer_hooks.frameworks.settings import roles
+from trainer_hooks.frameworks.timeouts import cell_timeouts
+from trainer_hooks.stop.listener import listener
+
+#: A stop waits from the beginning of a rollout's training until its dataset position is saved.
+ROLLOUT = "training of this rollout"
+#: The fields of the event `accepted` of each rollout that is generated and not yet trained.
+batches: dict[int, dict[str, object]] = {}
+
+
+class Role(ScheduledSaves):
+    """Has the methods of `TrainGroup` and `FrameworkCells` through which the shared code saves, reports and stops."""
+
+    def __init__(self, args: Namespace, role: str, trainer_id: str) -> None:
+        self.args, self.role = args, role
+        self.timeouts = cell_timeouts(args)
+        self.run = run_of(args.output_dir, args.num_trainer_cells, False, ())
+        self.log, self.arbiter, self.version = self.run.log, self.run.arbiter, self.run.history.version
+        self.pool = Pool(name=compute_trainer_pool_id(trainer_id), side="trainer", role=role)
+        self.group = cast(TrainGroup, self)
+        self.trained: int | None = None
+        self.next_rollout = 0
+        self.is_within_rollout = False
+        self._pulses: dict[Any, ray.ObjectRef] = {}
+        self._counts: dict[Any, int | None] = {}
+
+    def begin(self, first_rollout: int) -> None:
+        """Join the run, once Miles' cells have loaded their checkpoint."""
+        args, run = self.args, self.run
+        self.pool.look()
+        for cell in self.pool.cells.values():
+            cell.state = State.READY
+        checks[self.role] = self.check
+        run.groups[self.role], live_groups[self.role] = self.group, self
+        self.saver = RoleSaver(args, self.group, pruner=run.pruner, timer=run.save_timer)
+        run.savers.append(self.saver)
+        self.next_rollout = first_rollout
+        if self.role == "actor" and args.save_hf and 0 < (args.num_rollout or 0) <= first_rollout:
+            self.saver.export(first_rollout - 1)  # The script trains nothing, and so would export nothing.
+        if self.role == "critic" or not args.use_critic:
+            run.roll_back(first_rollout)
+            run.request_gpus(args)
+            atexit.register(run.close)
+            atexit.register(run.pruner.finish)
+
+    @property
+    def live(self) -> list[Cell]:
+        """The cells that have the run's state."""
+        return self.pool.ready
+
+    def check(self, probes: bool) -> None:
+        """Log the deaths and heals of Miles' cells. Raise NoLiveCells if none has the state."""
+        self.pool.look(probes=probes)
+        for cell in [cell for cell in self.pool.cells.values() if cell.alive]:
+            for actor in cell.actors:
+                if actor not in self._pulses:
+                    self._pulses[actor] = actor.pulse.remote()
+                if finished_calls([self._pulses[actor]], 0.0):
+                    count = outcome(self._pulses.pop(actor))
+                    self._counts[actor] = count if isinstance(count, int) else None
+            if cell.state is State.EMPTY and all(self._counts.get(actor) is not None for actor in cell.actors):
+                self._note_heal(cell)
+        if not self.live:
+            cause = next((cell.cause for cell in self.pool.cells.values() if cell.cause), None)
+            raise NoLiveCells(f"no {self.role} cell holds the run's state any more ({cause})")
+
+    def _note_heal(self, cell: Cell) -> None:
+        self.pool.note("heal", cell, source=next((other.index for other in self.live), None), version=self.version)
+        cell.state = State.READY
+
+    async def call[T](self, call: Awaitable[T], limit_s: float) -> T:
+        """Await a call to Miles' controller, and kill the cells if none makes progress for `limit_s` seconds."""
+        silent, counts = Stopwatch(POLL_S), dict(self._counts)
+
+        def kill_if_hung() -> None:
+            if counts != self._counts:
+                counts.update(self._counts)
+                silent.restart()
+            elif (seconds := silent.read()) > limit_s:
+                for cell in self.live:
+                    self.pool.kill(cell, DeathCause(DeathKind.HANG, f"no progress for {seconds:.0f} s"))
+                self.check(False)
+
+        try:
+            return await watched(call, [self.role], kill_if_hung)
+        except NoLiveCells as loss:
+            if (error := loss.__cause__) is None:
+                raise
+            cause = first_line(error).removeprefix("NonRetryableError: ")
+            raise NoLiveCells(
+                f"no {self.role} cell holds the run's state any more ({cause})", diagnose(error)
+            ) from error
+
+    async def train(self, rollout_id: int, call: Callable[[], Awaitable[object]]) -> object:
+        """Let Miles train a rollout, which the log shows as one step."""
+        listener.defer(ROLLOUT)
+        with self.run.timed("train"):
+            self.run.begin(rollout_id)
+            self._finalize_save(rollout_id)
+            if self.role == "critic" or not self.args.use_critic:  # The critic trains first.
+                self.log.append("accepted", rollout_id=rollout_id, roles=list(roles(self.args)), **batches[rollout_id])
+            before = self._trained_samples()
+            attempt = self.arbiter.begin(Step(self.role, rollout_id, 0), 0, [cell.index for cell in self.live])
+            self.is_within_rollout = True
+            result = await self.call(call(), self.timeouts.progress_s)
+            self._check_one_step(before)
+            self.arbiter.decide(attempt, {})
+            self.log.append("committed", **attempt.to_dict(), samples=batches[rollout_id]["samples"])
+            self.trained, self.next_rollout, self.is_within_rollout = rollout_id, rollout_id + 1, False
+            self.run.tracker.report(self.group, rollout_id)
+        return result
+
+    def _trained_samples(self) -> set[int]:
+        """Return the schedule's position in each of several cells, after taking in those that Miles has healed."""
+        if self.args.num_trainer_cells == 1:
+            return set()
+        self.pool.look()
+        for cell in [cell for cell in self.pool.cells.values() if cell.state is State.EMPTY]:
+            pulses = [outcome(call) for call in finished_calls([one.pulse.remote() for one in cell.actors], 0.5)]
+            if [type(count) for count in pulses] == [int] * len(cell.actors):
+                self._note_heal(cell)
+        results, _ = self.by_cell(self.live, lambda _, actor: actor.trained_samples.remote(), self.timeouts.progress_s)
+        return {of_ranks[0] for of_ranks in results.values()}
+
+    def _check_one_step(self, before: set[int]) -> None:
+        """Raise NoLiveCells if a cell has stepped twice. Miles repeats a rollout on all cells if one has discarded it."""
+        after = self._trained_samples()
+        if before and after and after != {min(before) + self.args.global_batch_size}:
+            raise NoLiveCells(f"Miles' cells have gone from {sorted(before)} to {sorted(after)} samples in one step")
+
+    async def update_weights(self, engines: Any, call: Awaitable[Any]) -> object:
+        """Let Miles send the weights to the servers that `engines` names."""
+        senders, names, began = self.live, engines.engine_cell_ids, time.monotonic()
+        with self.run.timed("update"):
+            try:
+                result = await self.call(call, max(self.timeouts.checkpoint_s, self.timeouts.progress_s))
+            except ray.exceptions.RayTaskError as error:
+                raise UpdateKeepsFailing(f"a weight update has failed ({first_line(error)})") from error
+            self.version += 1
+            servers.look()
+            parts = split_evenly(len(names), len(senders) if "weight_update" in (self.args.ft_components or ()) else 1)
+            for sender, part in zip(senders, parts, strict=False):
+                for name in filter(servers.cells.__contains__, names[part]):  # Others are external.
+                    cells = {"trainer_cell": sender.index, "rollout_cell": servers.cells[name].index}
+                    is_ok, seconds = name not in result.failed_cell_ids, time.monotonic() - began
+                    self.log.append("refit", version=self.version, **cells, ok=is_ok, seconds=seconds)
+        return result
+
+    def by_cell(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> tuple[dict[int, list[Any]], list[Cell]]:
+        """Return the results by rank of the cells that answer, and the other cells, which are killed."""
+        calls = {cell: [call(cell, actor) for actor in cell.actors] for cell in cells}
+        results = {
+            cell.index: got for cell in cells if (got := self._results(cell, calls[cell], timeout_s)) is not None
+        }
+        return results, [cell for cell in cells if cell.index not in results]
+
+    def _results(self, cell: Cell, calls: Sequence[ray.ObjectRef], timeout_s: float) -> list[Any] | None:
+        try:
+            return list(ray.get(list(calls), timeout=timeout_s))
+        except ray.exceptions.GetTimeoutError:
+            self.pool.kill(cell, DeathCause(DeathKind.HANG, f"no answer for {timeout_s:.0f} s"))
+        except ray.exceptions.RayError as error:
+            kind = DeathKind.EXCEPTION if isinstance(error, ray.exceptions.RayTaskError) else DeathKind.EXIT
+            self.pool.kill(cell, DeathCause(kind, first_line(error), diagnose(error)))
+        return None
+
+    def save_on_one(
+        self,
+        begin: Callable[[Cell], Sequence[Any]],
+        directories: Sequence[str],
+        *,
+        prefer: Cell | None = None,
+        **_: object,
+    ) -> tuple[Cell, list[Any]]:
+        """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank)."""
+        cause = DeathCause(DeathKind.EXIT)
+        for cell in sorted(self.live, key=lambda cell: cell is not prefer):
+            calls, limit_s = begin(cell), self.timeouts.save_stall_s
+            if not await_writes(calls, directories, lambda: self.timeouts.save_stall_s):
+                self.pool.kill(cell, DeathCause(DeathKind.STALLED_SAVE, f"it wrote nothing for {limit_s:.0f} s"))
+            elif (results := self._results(cell, calls, limit_s)) is not None:
+                return cell, results
+            cause = cell.cause or cause
+        raise NoLiveCells(f"no {self.role} cell holds the run's state any more ({cause})", cause.diagnosis)
+
+    def has_finite_weights(self) -> bool:
+        return all(self.save_on_one(lambda cell: [actor.has_finite_weights.remote() for actor in cell.actors], [])[1])
+
+    def offload(self) -> object:
+        return self.by_cell(self.live, lambda _, actor: actor.sleep.remote(), self.timeouts.checkpoint_s)
+
+    def take_gpus_from_servers(self) -> None:
+        """Stop colocated servers, to free the trainer's GPU memory."""
+        if self.args.colocate:
+            ask_manager("stop_cells", list(servers.cells))
+
+    def exclude_unreachable(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        checks.clear()
+
+
+class TrainerHandle(Handle):
+    """The driver's handle on the controller of one role."""
+
+    def __init__(self, handle: Any, args: Namespace, role: str, trainer_id: str) -> None:
+        super().__init__(handle)
+        self._role = Role(args, role, trainer_id)
+
+    async def init(self, request: Any) -> Any:
+        role = self._role
+        role.args.num_rollout = request.num_rollout  # It may follow from --num-epoch.
+        role.pool.look()
+        starts = await watched(self.handle.init(request))
+        role.begin(starts[0] if role.args.start_rollout_id is None else role.args.start_rollout_id)
+        return starts
+
+    async def train(self, rollout_id: int, *arguments: object, **options: object) -> object:
+        return await self._role.train(rollout_id, lambda: self.handle.train(rollout_id, *arguments, **options))
+
+    async def update_weights(self, info: Any, **options: object) -> object:
+        return await self._role.update_weights(info, self.handle.update_weights(info=info, **options))
+
+    async def save_model(self, rollout_id: int, force_sync: bool = False, save_subdir: None = None) -> None:
+        miles_prunes = self._role.args.keep_recent_checkpoints is not None
+        self._role.save_model(rollout_id, force_sync or miles_prunes)
+        if miles_prunes:  # It must not count the recovery checkpoints that this one replaces.
+            self._role.run.pruner.finish()
+
+    async def finalize_save(self, wait: bool) -> None:
+        self._role.saver.complete_pending()
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self.handle, name)
+
+        async def call() -> object:
+            with self._role.run.timed("offload") if name != "clear_memory" else contextlib.nullcontext():
+                return await self._role.call(method(), self._role.timeouts.checkpoint_s)
+
+        return call if name in ("onload", "offload", "offload_grad_buffer", "clear_memory") else method

@@ -1,0 +1,78 @@
+"""The functions of Miles v0.2.1 that we wrap, replace or override. Its own hooks are in `hooks.py`."""
+
+from __future__ import annotations
+
+from trainer_hooks.frameworks.targets import Feature, Target, Targets
+
+_ROLLOUTS, _CELLS = Feature.ROLLOUTS, Feature.CELLS
+_LEAN, _EXACT = Feature.LEAN_STEPS, Feature.ON_POLICY
+
+_ACTOR = "miles.backends.megatron_utils.actor"
+_MODEL = "miles.backends.megatron_utils.model"
+_COMMANDS = "miles.utils.external_utils.command_utils"
+_PLACEMENT = "miles.ray.placement_group"
+_MANAGER = "miles.utils.workers.ray_worker_manager"
+_BROADCAST = "miles.backends.training_utils.weight_update.protocols.broadcast"
+
+
+class WorkerTargets(Targets):
+    """The table of a Miles whose worker manager owns all processes."""
+
+    parse_args = Target("miles.utils.arguments", "parse_args")
+    validate_args = Target("miles.utils.arguments", "miles_validate_args")
+    may_omit_zeros = Target("miles.utils.arguments", "_zero_advantage_has_no_gradient(args)", _LEAN)
+    load_function = Target("miles.utils.function_registry", "load_function")
+    execute_train = Target(f"{_COMMANDS}.base_backend", "BaseCommandBackend.execute_train")
+    submit_job = Target(f"{_COMMANDS}.ray_backend.backend", "RayCommandBackend._execute_train_inner")
+    model_options = Target(f"{_COMMANDS}.ray_backend.backend", "shell_safe_model_args")
+
+    placement_group = Target(_PLACEMENT, "placement_group", _CELLS)
+    start_workers = Target("miles.utils.orchestration_utils", "launch_worker_manager", _ROLLOUTS, _CELLS)
+    inference_handle = Target(_PLACEMENT, "create_inference_controller_handle", _ROLLOUTS, _CELLS)
+    executor_handle = Target(_PLACEMENT, "create_rollout_executor_handle", _CELLS)
+    trainer_handle = Target(_PLACEMENT, "create_trainer_controller_handle(trainer_id)", _CELLS)
+    manager_methods = tuple(
+        Target(_MANAGER, f"RayWorkerManager.{name}", _ROLLOUTS, _CELLS)
+        for name in ("get_handle", "get_cell_infos", "get_worker_infos", "get_actor_handle", "stop_cells")
+    )
+    create_engines = Target("miles.ray.specs.inference", "InferenceEngineSpec.create", _ROLLOUTS)
+    create_ranks = Target("miles.ray.specs.train", "TrainerSpec.create", _CELLS)
+    create_controller = Target("miles.ray.specs.train", "TrainerControllerSpec.create", _CELLS)
+    call_worker = Target(_MANAGER, "_RayWorkerProcess.call_without_result", Feature.ADMIN_TOKEN)
+    fail_trainer = Target("miles.ray.train.group", "TrainerController._make_all_cells_failed_error(cause)", _CELLS)
+
+    actor_methods = tuple(
+        Target(_ACTOR, f"MegatronTrainRayActor.{name}", _CELLS)
+        for name in (
+            "init",
+            "train",
+            "save_model(rollout_id, force_sync)",
+            "sleep",
+            "wake_up",
+            "_awake_for_collectives",
+        )
+    )
+    setup_model = Target(_MODEL, "setup_model_and_optimizer(args, role)", _EXACT, Feature.ROPE_SCALING)
+    load_checkpoint = Target(_MODEL, "load_checkpoint", _CELLS)
+    save_checkpoint = Target(_MODEL, "save_checkpoint", _CELLS)
+    save_adapter = Target(_MODEL, "save_single_lora(args, iteration)", _CELLS)
+    #: Megatron's own options lack those of Miles, and ours.
+    get_args = Target(f"{__package__}.hooks", "options_of_rank", _CELLS)
+    log = Target("miles.utils.tracking_utils.tracking", "log(args, metrics, step_key)", _CELLS)
+    train_actor = Target(_ACTOR, "MegatronTrainRayActor._train_actor(rollout_id, rollout_data)", _LEAN)
+    switch_model = Target(_ACTOR, "MegatronTrainRayActor._switch_model(target_tag)", _CELLS, _LEAN)
+    compute_log_prob = Target(_ACTOR, "MegatronTrainRayActor._compute_log_prob(store_prefix)", _LEAN)
+    forward_only = Target(_ACTOR, "forward_only(data_iterator)", _EXACT)
+    train = Target(_ACTOR, "train(model, data_iterator)")
+    train_one_step = Target(
+        _MODEL, "train_one_step(rollout_id, step_id, data_iterator, num_microbatches)", _LEAN, _EXACT
+    )
+    loss_function = Target(_MODEL, "loss_function(args, batch, logits)", _EXACT)
+    get_log_probs = Target(
+        _ACTOR, "get_log_probs_and_entropy(logits, args, unconcat_tokens, total_lengths, response_lengths)", _EXACT
+    )
+    get_responses = Target("miles.backends.training_utils.loss.hub.logit_processors", "get_responses", _EXACT)
+    connect_engines = Target(
+        _BROADCAST, "connect_rollout_engines_from_distributed(group_name, rollout_engines)", _CELLS
+    )
+    broadcast_weights = Target(_BROADCAST, "update_weights_from_distributed", _CELLS)
