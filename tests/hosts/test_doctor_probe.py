@@ -8,7 +8,7 @@ from installed_framework import start
 from scripts import alone
 
 from tests.chaos.testbed.job import options
-from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.doctor.cli import run_probe
 
@@ -17,7 +17,8 @@ from trainer_hooks.doctor.cli import run_probe
 def test_a_tested_framework_passes():
     facts = run_probe(None, "framework", FRAMEWORK)
     assert facts["import"] == "", facts
-    assert facts["tested"] and not any(facts["obstacles"].values()) and facts["unread_files"] == [], facts
+    refused = [option for option, obstacle in facts["obstacles"].items() if obstacle]
+    assert facts["tested"] and refused == ["--max-rollouts-ahead"] * IS_MILES_0_2 and facts["unread_files"] == [], facts
 
 
 def test_a_missing_patch_target_is_named():
