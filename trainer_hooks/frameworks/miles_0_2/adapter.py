@@ -18,10 +18,13 @@ from trainer_hooks.frameworks.miles_0_2.options import problems_with
 from trainer_hooks.frameworks.miles_0_2.rules import RULES
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.options.inherited_faults import weights_without_tis
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.targets import Feature
 
 logger = logging.getLogger(__name__)
+
+_CORRECTIONS = "miles.backends.training_utils.loss.hub.corrections"
 
 
 class MilesAdapter(Adapter):
@@ -86,6 +89,7 @@ class _WorkerAdapter(MilesAdapter):
     saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
     targets = WorkerTargets
     rules = RULES
+    faults = (weights_without_tis(f"{_CORRECTIONS.replace('.', '/')}.py", "or use a function of your own"),)
     refusals = {
         Feature.AHEAD: "Miles v0.2.1 has its own way to run ahead, which is train_async.py with --fully-async",
         Feature.DUMP_SETTINGS: "the dumps of Miles v0.2.1 hold no settings",
@@ -93,7 +97,7 @@ class _WorkerAdapter(MilesAdapter):
         Feature.START_CHECK: "the driver checks each worker as it calls it",
     }
     native_features = (Feature.CELLS, Feature.LOW_MEMORY)
-    tis_module = "miles.backends.training_utils.loss.hub.corrections"
+    tis_module = _CORRECTIONS
     position_file = "rollout/{}/data_source/state.pt"
     omits_zero_advantages = True
 

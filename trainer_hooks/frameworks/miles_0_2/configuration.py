@@ -45,7 +45,6 @@ class Parsed(NamedTuple):
 def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Namespace, Parsed]:
     """Call Miles' parser with `changes` to the command line's options. Return all options as the trainer will see them."""
     ours = vars(add_launcher_arguments(ArgumentParser()).parse_args([]))
-
     adapters: dict[str, object] = {}
 
     def prepare(args: Namespace) -> None:
@@ -81,7 +80,7 @@ def final_config(args: Namespace, parsed: Parsed) -> Any:
         with contextlib.redirect_stdout(io.StringIO()), contextlib.ExitStack() as quiet:  # The first parse has said it.
             quiet.callback(logging.disable, logging.root.manager.disable)
             logging.disable(logging.WARNING)
-            config = read(parsed.parse, changes)[1].config
+            config = read(parsed.parse, changes | {"num_trainer_cells": args.num_trainer_cells})[1].config
         final = hooks.flattened_config(config)
         if overridden := [name for name, value in changes.items() if value and final.get(name, value) != value]:
             flags = ", ".join(f"--{name.replace('_', '-')}" for name in overridden)
