@@ -3,6 +3,8 @@
 import contextlib
 import genericpath
 import os
+import shlex
+from types import SimpleNamespace
 from unittest import mock
 
 from framework_modules import framework_module
@@ -29,7 +31,29 @@ def command_of(start):
     raise AssertionError("no server was started")
 
 
+def _start_first_worker(config):
+    """Build the command as the worker manager of Miles v0.2.1 does."""
+    specs = framework_module("ray.specs.entrypoint").compute_specs(config)
+    spec = next(spec for spec in specs if hasattr(spec, "server_command"))
+    scaling = framework_module("utils.args.configs.scaling").ScalingConfig.slice_from(config)
+    gate = framework_module("ray.specs.inference").GATE_PORT_NAME
+    names = "primary", "dist_init", "nccl", "engine_info_bootstrap", gate
+    context = SimpleNamespace(
+        args=spec.args,
+        scaling=scaling,
+        cell_index=0,
+        worker_in_cell_index=0,
+        num_workers_per_cell=spec.scheduling(scaling).num_workers_per_cell,
+        local_gpu_ids=[0],
+        self_addrs={name: SimpleNamespace(host="127.0.0.1", port=port) for port, name in enumerate(names, 1)},
+        reachable_host="127.0.0.1",
+    )
+    carry(shlex.split(spec.launch_command(context)))
+
+
 def _start_first_server(args):
+    if hasattr(args, "frozen"):
+        return _start_first_worker(args.frozen)
     engine = framework_module("backends.sglang_utils.sglang_engine")
     place = dict(dist_init_addr="127.0.0.1:1", nccl_port=2, host="127.0.0.1", port=3, base_gpu_id=0)
     process.use_our_server(args, None)

@@ -107,7 +107,8 @@ def _spec_on(flags, total):
         return None
 
 
-def render(examples, framework, release):
+def render(examples, framework, release, is_recorded=False):
+    """Return the page. `is_recorded` is for Miles v0.2.1, which omits the samples whose advantage is zero itself."""
     accepted = [one for one in examples if not one.problems and not one.failure]
     serving = [one.memory for one in accepted if one.memory]
     drafts = Counter(memory.drafts for memory in serving)
@@ -116,6 +117,21 @@ def render(examples, framework, release):
     fitting = " and ".join(
         f"**{sum(bool(m.caches[number]) for m in serving)}** on {gpu}" for number, gpu in enumerate(GPUS)
     )
+    ran = f"""\
+`tests/hosts/test_examples.py` also runs the rollout and reward functions of these examples on a CPU server, with a scripted
+model and stubs of external services: {", ".join(f"`{path}`" for path in RUN[framework].split())}.
+Of `coding_agent_rl` and `verifiers`, only the clients of the server run."""
+    skips = f"""**{sum(_skip_column(one) == "yes" for one in accepted)}** accept
+[`--skip-zero-advantages`](training_step.md#skip-those-samples-in-every-rollout),
+but a model that a bridge builds, as with LoRA, is checked again when it has loaded, and may then be rejected.
+"""
+    omissions = f""",
+and the old-logprob pass ("old") in **{lean[Work.OLD_LOGPROBS]}**, not counting those in which the framework already does.
+With cells, it omits the samples whose advantage is zero ("zeros") in **{lean[Work.ZEROS]}**.
+Its column also names the options for which it keeps a pass. The next column has the usual reasons for keeping the zeros."""
+    if is_recorded:
+        ran = "The options are those that Miles records in its `tests/snapshots`, of the scripts for NVIDIA's GPUs."
+        skips, omissions = "", ".\nIts column also names the options for which it keeps that pass."
     text = f"""\
 # {framework} example scripts with Megatron rollouts
 
@@ -126,9 +142,7 @@ and **{sum(not one.inexact for one in accepted if one.memory)}** accept [`--true
 `tests/hosts/support/scripts.py` generates this page for {release}. It passes each script's options through the
 launcher and the framework's parser, with a `config.json` reconstructed from those options. Nothing is trained.
 
-`tests/hosts/test_examples.py` also runs the rollout and reward functions of these examples on a CPU server, with a scripted
-model and stubs of external services: {", ".join(f"`{path}`" for path in RUN[framework].split())}.
-Of `coding_agent_rl` and `verifiers`, only the clients of the server run.
+{ran}
 
 ## Accepted
 
@@ -143,15 +157,10 @@ do not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-stat
 "Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
 [Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
 and so [return to a checkpoint](../fault_tolerance.md#a-run-with-one-cell) when a trainer GPU fails.
-**{sum(_skip_column(one) == "yes" for one in accepted)}** accept
-[`--skip-zero-advantages`](training_step.md#skip-those-samples-in-every-rollout),
-but a model that a bridge builds, as with LoRA, is checked again when it has loaded, and may then be rejected.
+{skips}\
 **{sum(not one.needs_logits for one in accepted)}** accept [`--low-memory-logprobs`](training_step.md#low-memory-logprobs).
 
-[`--lean-steps`](training_step.md#lean-steps) omits the reference pass in **{lean[Work.REFERENCE]}** scripts,
-and the old-logprob pass ("old") in **{lean[Work.OLD_LOGPROBS]}**, not counting those in which the framework already does.
-With cells, it omits the samples whose advantage is zero ("zeros") in **{lean[Work.ZEROS]}**.
-Its column also names the options for which it keeps a pass. The next column has the usual reasons for keeping the zeros.
+[`--lean-steps`](training_step.md#lean-steps) omits the reference pass in **{lean[Work.REFERENCE]}** scripts{omissions}
 
 """
     header = [
@@ -166,11 +175,21 @@ Its column also names the options for which it keeps a pass. The next column has
     rows = [
         [
             *(one.script, one.model_type, _cells_column(one.cells), *_memory_columns(one.memory)),
-            *(_exact_column(one), _lean_column(one.needs), _skip_column(one), _verdict(one.needs_logits)),
+            *(
+                _exact_column(one),
+                _lean_column(one.needs),
+                *[_skip_column(one)] * (not is_recorded),
+                _verdict(one.needs_logits),
+            ),
         ]
         for one in accepted
     ]
-    options = "`--true-on-policy`", "`--lean-steps` omits", "`--skip-zero-advantages`", "`--low-memory-logprobs`"
+    options = (
+        "`--true-on-policy`",
+        "`--lean-steps` omits",
+        *["`--skip-zero-advantages`"] * (not is_recorded),
+        "`--low-memory-logprobs`",
+    )
     text += _table([*header, *options], rows)
     if slower := [(one.script, *one.memory.slowdowns) for one in accepted if one.memory and one.memory.slowdowns[0]]:
         text += f"""

@@ -16,6 +16,7 @@ import multiprocessing
 import os
 import re
 import runpy
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -52,6 +53,8 @@ from trainer_hooks.frameworks.options.zero_advantages import skip_problems  # no
 
 LIMIT_S = 60
 ADAPTER = use_adapter(installed_adapter(FRAMEWORK))
+#: Miles v0.2.1 records the command that each of its scripts submits, so none of them has to run.
+RECORDED = Path("tests/snapshots/launch_scripts") if ADAPTER.release == "Miles v0.2.1" else None
 #: Arguments that some scripts require, by the end of their path.
 WORDS = {
     "run-glm5-disagg-profile.sh": "GLM-5 broadcast 0 10.0.0.1",
@@ -145,12 +148,32 @@ QUANTIZED = {
 
 def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
     """Yield each example script that starts a training run, with the arguments that it requires."""
+    if RECORDED:
+        yield from _recorded_starts(checkout)
+        return
     for path in sorted(path for folder in ("scripts", "examples") for path in (checkout / folder).rglob("*.*")):
         words = next((words.split() for end, words in WORDS.items() if path.name.endswith(end)), [])
         if path.suffix == ".sh" and "ray job submit" in path.read_text():
             yield path, words
         elif path.suffix == ".py" and re.search(r"(execute|launch)_train\(|ray job submit", text := path.read_text()):
             yield path, ["train", *words] if re.search(r"@app.command\(\)\n(@.*\n)*def train\(", text) else words
+
+
+def _recorded_starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
+    """Yield each script for NVIDIA's GPUs with the first training command that Miles has recorded of it."""
+    commands: dict[Path, list[str]] = {}
+    for file in sorted((checkout / RECORDED).rglob("*.txt")):
+        text = file.read_text().replace("<REPO_ROOT>", str(checkout))
+        if file.stem in ("p2p", "serve") or {"amd", "tpu", "trainium", "intel"} & set(file.parts):
+            continue
+        if block := text.partition('\n"submit"\n')[2].partition("\n\n")[0]:
+            words = [json.loads(line) for line in block.splitlines() if line.startswith('"')]
+        else:
+            words = shlex.split(text.partition("ray job submit")[2].partition("\n### ")[0])
+        if "--" in words:
+            script = re.sub(r"(\.py|\.sh)\b.*", r"\1", str(Path(*file.relative_to(checkout / RECORDED).parts[1:])))
+            commands.setdefault(checkout / script, words)
+    yield from sorted(commands.items())
 
 
 def import_from(checkout: Path) -> None:
@@ -196,7 +219,11 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
             why = end
     if not found.exists():
         raise RuntimeError(f"no job was submitted; the script ended with: {why}")
-    job = found.read_text().split("\0")[:-1]
+    return _command_of(found.read_text().split("\0")[:-1])
+
+
+def _command_of(job: list[str]) -> list[str]:
+    """Return the command among the arguments of `ray job submit`, and take over its environment."""
     environment = next((word.partition("=")[2] for word in job if word.startswith("--runtime-env-json=")), "{}")
     variables = json.loads(environment or "{}").get("env_vars", {})
     os.environ |= {name: str(value) for name, value in variables.items() if name != "PYTHONPATH"}
@@ -322,6 +349,8 @@ def most_cells(args: argparse.Namespace) -> int | list[str]:
     def problems(cells: int) -> list[str]:
         own = argparse.Namespace(**vars(args) | {"num_trainer_cells": cells})
         found = trainer_cell_problems(own) + unread_problems(args, num_trainer_cells=cells)
+        if RECORDED and cells > 1 and not found:
+            return list(importlib.import_module("trainer_hooks.frameworks.miles_0_2.features").cell_problems(own))
         if ADAPTER.release == "Miles v0.1.0" and not found:
             return importlib.import_module("trainer_hooks.frameworks.miles_0_1.lora_options").cell_problems(own)
         return found
@@ -331,6 +360,8 @@ def most_cells(args: argparse.Namespace) -> int | list[str]:
 
 
 def _parse_args() -> argparse.Namespace:
+    if RECORDED and "--dry-run" not in sys.argv:  # Its script gets a frozen configuration, without our options.
+        ADAPTER.script_options = lambda args, parsed: argparse.Namespace(**vars(args), frozen=parsed.config)
     return framework_module("utils.arguments").parse_args(lambda parser: parser.set_defaults(**SGLANG) or parser)
 
 
@@ -349,7 +380,11 @@ def read_script(path: Path, words: list[str], checkout: Path, directory: Path) -
     argparse.ArgumentParser.error = _raise_error
     torch.cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, minor=0, total_memory=80 << 30)
     torch.cuda.get_device_capability = lambda *_: (9, 0)
-    command = submitted(path, words, checkout, directory)
+    if RECORDED:
+        exists = os.path.exists
+        os.path.exists = lambda path: exists(path) or not str(path).startswith((str(directory), str(checkout)))
+        os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = "1"
+    command = _command_of(words) if RECORDED else submitted(path, words, checkout, directory)
     options = command[next(i for i, word in enumerate(command) if word.endswith(".py")) + 1 :]
     model = config(options, checkout)
     os.chdir(checkout)
@@ -408,7 +443,7 @@ def alone[T](function: Callable[..., T], *arguments: Any) -> T:
 
 
 def page(found: list[Example]) -> str:
-    return render(found, {"miles": "Miles", "slime": "slime"}[FRAMEWORK], ADAPTER.release)
+    return render(found, {"miles": "Miles", "slime": "slime"}[FRAMEWORK], ADAPTER.release, bool(RECORDED))
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ def select_features(args: Namespace) -> None:
     if "train" in components and args.num_trainer_cells == 1:  # That count may come from --run-dir.
         args.num_trainer_cells = max(1, args.actor_num_nodes * args.actor_num_gpus_per_node // _replica_size(args))
     if (args.num_trainer_cells or 1) > 1 and not args.debug_rollout_only:
-        if problems := list(_cell_problems(args)):
+        if problems := list(cell_problems(args)):
             problems[-1] += (
                 f". With {RUN_DIR} alone, a failure restarts the run. Miles v0.1.0 has our more general cells"
             )
@@ -73,7 +73,7 @@ def _replica_size(args: Namespace) -> int:
     return int(args.tensor_model_parallel_size * args.pipeline_model_parallel_size * args.context_parallel_size)
 
 
-def _cell_problems(args: Namespace) -> Iterator[str]:
+def cell_problems(args: Namespace) -> Iterator[str]:
     """Yield what Miles' own cells cannot train."""
     yield from rule_problems(args, SEVERAL_CELLS)
     gpus, size = args.actor_num_nodes * args.actor_num_gpus_per_node, _replica_size(args)
