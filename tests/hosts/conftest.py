@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import shutil
 import sys
 from collections.abc import Generator
@@ -23,9 +24,10 @@ from tests.chaos.testbed import no_gpu  # noqa: E402
 #: What the mark `only` can name.
 TARGETS = ("slime", "miles", *RELEASES)
 collect_ignore = ["lora", "miles_only"] if no_gpu.FRAMEWORK == "slime" else []  # They import Miles.
-if no_gpu.IS_MILES_0_2:  # It has its own cells and workers, and the other files test ours.
-    _SHARED = ("conftest.py", "test_doctor_probe.py", "test_features_start.py", "test_run_dir.py")
-    collect_ignore = [path.name for path in HERE.iterdir() if path.name not in (*_SHARED, "miles_0_2")]
+if no_gpu.IS_MILES_0_2:  # It has its own cells and workers, so of the other tests it runs only the files that name it.
+    _OTHERS = (path for path in HERE.rglob("test_*.py") if path.parent.name != "miles_0_2")
+    collect_ignore = [str(path) for path in _OTHERS if not re.search("IS_MILES_0_2|miles-v0.2.1", path.read_text())]
+    collect_ignore += ["lora", "miles_only", "slime_only", "differential"]
 else:
     collect_ignore.append("miles_0_2")
 

@@ -23,6 +23,7 @@ from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.launcher.evaluation import give_schedule
 from trainer_hooks.frameworks.miles_0_2 import hooks
 from trainer_hooks.frameworks.miles_0_2.features import select_features
 from trainer_hooks.frameworks.miles_0_2.options import read_with
@@ -49,6 +50,7 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
 
     def prepare(args: Namespace) -> None:
         vars(args).update(changes)
+        give_schedule(args)  # The launcher does that only around the first parse.
         select_features(args)
         if args.num_trainer_cells is not None and args.lora_rank and tracks_adapters(args.load):
             adapters.update(load=args.load, ckpt_step=args.ckpt_step)

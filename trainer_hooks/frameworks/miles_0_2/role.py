@@ -65,7 +65,7 @@ class Role(ScheduledSaves):
         self.saver = RoleSaver(args, self.group, pruner=run.pruner, timer=run.save_timer)
         run.savers.append(self.saver)
         self.next_rollout = first_rollout
-        if self.role == "actor" and args.save_hf and 0 < (args.num_rollout or 0) <= first_rollout:
+        if self.role == "actor" and args.save_hf and args.num_rollout <= first_rollout:
             self.saver.export(first_rollout - 1)  # The script trains nothing, and so would export nothing.
         if self.role == "critic" or not args.use_critic:
             run.roll_back(first_rollout)
