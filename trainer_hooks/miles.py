@@ -1,6 +1,6 @@
 """Run a training script of Miles with Megatron rollouts, trainer cells or both. See docs/run.md.
 
-python -m trainer_hooks.miles train.py --run-dir DIR …
+python -m trainer_hooks.miles --run-dir DIR train.py …
 """
 
 import sys

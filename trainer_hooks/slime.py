@@ -1,6 +1,6 @@
 """Run a training script of slime with Megatron rollouts, trainer cells or both. See docs/run.md.
 
-python -m trainer_hooks.slime train.py --run-dir DIR …
+python -m trainer_hooks.slime --run-dir DIR train.py …
 """
 
 import sys

@@ -22,7 +22,6 @@ from tests.chaos.slime import weights
 from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import track
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 CONTEXT = 20
@@ -155,8 +154,7 @@ def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_
     )
 
     shutil.rmtree(tmp_path / "saved/iter_0000003")
-    track(str(tmp_path / "saved"), 2)
-    train(tmp_path, f"{options} --n-samples-per-prompt 8")
+    train(tmp_path, f"{options} --ckpt-step 2 --n-samples-per-prompt 8")
     assert "drawn again, because of changes to --n-samples-per-prompt." in (tmp_path / "warnings").read_text()
     assert len(trained_samples(tmp_path, 3)) == 4 * 8
 
@@ -176,8 +174,8 @@ def test_a_resume_with_delays_and_deaths_changes_no_bit(tmp_path, interpreted_se
     calm = train(tmp_path, f"{options} --save-hf {tmp_path}/calm-{{rollout_id}}", launched.PYTHON)
     for rollout in (3, 4):
         shutil.rmtree(tmp_path / f"saved/iter_{rollout:07d}")
-    track(str(tmp_path / "saved"), 1)
-    options += f""" --custom-rm-path {__name__}.reward_with_delays --save-hf {tmp_path}/disturbed-{{rollout_id}}
+    options += f""" --ckpt-step 1
+        --custom-rm-path {__name__}.reward_with_delays --save-hf {tmp_path}/disturbed-{{rollout_id}}
         --inject-fault generate:SIGKILL:rollout:1@2 --inject-fault before_vote:SIGKILL:trainer:1@3
         --inject-fault generate:SIGKILL:rollout:0@3 --inject-fault generate:SIGKILL:rollout:1@3"""
     options += " --router-policy round_robin"  # A server dies only once it gets a request.

@@ -9,7 +9,6 @@ from tests.chaos.testbed.job import NO_PROMPTS, make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
-from trainer_hooks.frameworks.checkpoints.refusals import choices
 
 pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles"), pytest.mark.timeout(5 * LIMIT_S)]
 
@@ -33,15 +32,14 @@ def launch(tmp_path):
     return launch
 
 
-def test_rolling_back_and_moving_to_the_framework_alone_and_back(launch, tmp_path):
+def test_a_refused_rollback_and_moving_to_the_framework_alone_and_back(launch, tmp_path):
     launch(3, "--async-save")
-    assert launch(4, "--ckpt-step 1")[0] == [None, 1]
-    loaded, output = launch(5, "--ckpt-step 1")
-    assert loaded == [None, 1, 3] and "resumes without --ckpt-step 1" in output
+    loaded, output = launch(4, "--ckpt-step 1", fails=True)
+    assert loaded == [None] and f"--run-dir NEW_DIR --from {tmp_path}/a:1" in output
 
     launch(7, output="")
     _, output = launch(8, fails=True)
-    assert "belongs to another run" in output and choices(None, f"{tmp_path}/save") in output
+    assert "belongs to another run" in output and f"pass --load {tmp_path}/save" in output
     assert launch(8, output="b", save="new")[0] == [6]
     assert (tracked(tmp_path / "save"), tracked(tmp_path / "new")) == (6, 7)
 

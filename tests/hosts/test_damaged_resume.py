@@ -35,6 +35,8 @@ def test_a_cut_file_is_named_without_a_restart_and_the_offered_rollback_trains(t
             assert "add --ckpt-step 0" in output and "(restart 1 of" not in output
             assert (tmp_path / "events.jsonl").read_bytes() == logged
 
+        cut = shard.stat().st_size
         run.start("--ckpt-step", "0")
         run.finish()
     assert [event["rollout_id"] for event in run.events("loaded")] == [None, 0]
+    assert [path.stat().st_size for path in tmp_path.glob(f"actor/abandoned-*/iter_0000001/{shard.name}")] == [cut]

@@ -128,12 +128,14 @@ def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster
         assert not run.events("cell_dead") and not run.events("restored")
 
         (tmp_path / "hold-2").touch()
+        before = run.tensors("actor", 3)
+        for later in (3, 5):  # Only damaged checkpoints can be passed over.
+            (tmp_path / f"actor/iter_000000{later}/.metadata").unlink()
         run.start("--ckpt-step", "1")
         run.until(lambda: "Resuming the run" in run.log.read_text())
         assert tracked(tmp_path / "actor") == 5
         run.until(lambda: run.events("restored"))
         assert (tracked(tmp_path / "actor"), run.events("restored")[0]["lost_rollouts"]) == (1, [2, 3, 4, 5])
-        before = run.tensors("actor", 3)
         (tmp_path / "hold-2").unlink()
         assert run.driver.wait(LIMIT_S) == 1
     finally:

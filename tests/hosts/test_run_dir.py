@@ -1,8 +1,10 @@
 """One --run-dir carries an experiment of the framework's own script through its life."""
 
+import resource
 import signal
 import subprocess
 
+import psutil
 import pytest
 import torch
 from experiment import COLOCATED, SYNTHETIC, Experiment, parameter_groups, weights
@@ -18,7 +20,7 @@ from trainer_hooks.frameworks.checkpoints.identity import saved_options
 pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(4 * LIMIT_S)]
 TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"
 PPO = "--advantage-estimator ppo"
-STOPPED = 130
+STOPPED, REFUSED = 130, 2
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +55,8 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
 
     (run.folder / "raise-4").touch()
     run.launch("--lr 1e-4 --adam-beta2 0.5", status=1)
-    assert run.plan()["Changes"] == "--lr 0.001 (now 0.0001), --adam-beta2 0.98 (now 0.5)"
+    assert run.plan()["Changes"] == "--adam-beta2 0.98 (now 0.5), --lr 0.001 (now 0.0001)"
+    assert run.plan()["Next learning rate"] == "0.0001, where the checkpoint's options give 0.001"
     cause = run.events()[-1]["cause"]
     assert run.events()[-1].fields == {"outcome": "failed", "cause": cause, "saved": 3}
     assert {"slime": "ConnectionError: the reward model does not answer", "miles": "NoneType"}[FRAMEWORK] in cause
@@ -66,6 +69,7 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
     assert run.plan()["Changes"] == "--num-rollout 5 (now 9)" and run.plan()["Trains"].startswith("rollouts 4 to 8")
     assert run.metrics("train/lr-pg_0") == pytest.approx({n: 1e-3 if n < 2 else 1e-4 for n in range(9)})
     assert IS_MILES_0_2 or list(run.metrics("lean/saved_time")) == [8], "the gain is known by the fifth rollout"
+    assert run.metrics("perf/checkpoint_age").keys() == set(range(9))
     assert sorted(finish_times(run.saves)) == [8] and run.events()[-1].kind == "run_finished"
 
     saved_at = finish_times(run.saves)
@@ -111,29 +115,129 @@ def test_a_stop_and_a_resume_give_the_weights_of_an_uninterrupted_run(experiment
     run.launch("")
     run.check_nothing_is_lost(5)
     for suffix in ("", "_critic") if estimator else ("",):
-        expected, got = weights(f"{uninterrupted(estimator)}{suffix}", 5), weights(f"{run.saves}{suffix}", 5)
-        assert expected and [name for name in expected if not torch.equal(got[name], expected[name])] == []
+        assert differing(f"{uninterrupted(estimator)}{suffix}", f"{run.saves}{suffix}", 5) == []
+
+
+def refusal(run, more, diff=None):
+    with run.launched(more, REFUSED, diff):
+        pass
+    return run.log.read_text().rpartition("error: ")[2]
+
+
+def differing(first, second, rollout):
+    expected, got = weights(first, rollout), weights(second, rollout)
+    return [name for name in expected if not torch.equal(got[name], expected[name])] if expected else None
 
 
 @pytest.mark.slow
-def test_a_recovery_save_that_fills_the_disk_is_removed_and_the_run_goes_on(experiment):
+@pytest.mark.parametrize("estimator", ["", PPO], ids=["grpo", "ppo"])
+def test_a_branch_equals_its_parent_and_nothing_goes_back_in_place(experiment, tmp_path, estimator):
+    keys = "--wandb-key first-secret --rm-url http://me:second-secret@127.0.0.1/score"
+    script = f"--lr-decay-style cosine --num-rollout 4 --save-interval 2 --save-hf {tmp_path}/hf/{{rollout_id}} {keys}"
+    if estimator and FRAMEWORK == "slime":  # The script names an initial critic.
+        overrides = f"{{load: {tmp_path}/initial-critic}}"
+        (tmp_path / "roles.yaml").write_text(f"megatron: [{{name: default, role: critic, overrides: {overrides}}}]")
+    parent, branch = (experiment(TRAIN_ONLY, estimator, script) for _ in range(2))
+    roles = f"--megatron-config-path {tmp_path}/roles.yaml" * (tmp_path / "roles.yaml").exists()
+    parent.launch("")
+    assert f"--run-dir NEW_DIR --from {parent.run}:1" in refusal(parent, "--ckpt-step 1")
+
+    branch.launch(f"--from {parent.run}:1 {roles}")
+    assert [event["rollout_id"] for event in branch.events("accepted")] == [2, 3]
+    assert "--lr" not in branch.plan()["Changes"] and branch.plan()["Next learning rate"] == "0.0005"
+    for suffix in ("", "_critic") if estimator else ("",):
+        assert differing(f"{parent.saves}{suffix}", f"{branch.saves}{suffix}", 3) == []
+    exports = [sorted(path.parent.name for path in run.run.glob("hf/*/config.json")) for run in (parent, branch)]
+    assert exports == [["1", "3"], ["3"]] and not (tmp_path / "hf").exists()
+    assert not [path for path in parent.run.rglob("*") if path.is_file() and b"-secret" in path.read_bytes()]
+
+
+@pytest.mark.slow
+def test_a_dry_run_prints_only_the_plan_and_harmful_changes_are_refused(experiment):
+    run = experiment(TRAIN_ONLY, "--lr-decay-style cosine --num-rollout 4 --wandb-key first-secret")
+    with run.held_in(2) as wait, run.launched("", STOPPED):
+        wait()
+        run.stop()
+    smaller = "--rollout-batch-size 2 --global-batch-size 4"
+    assert "from 64 to 32 samples" in (message := refusal(run, smaller)) and "add --lr-decay-iters 12" in message
+    run.launch(f"{smaller} --lr-decay-iters 12 --seed 7 --dry-run")
+    assert "--seed 1234 (now 7)" in run.plan()["Changes"] and run.plan()["Next learning rate"].startswith("0.00025, ")
+    assert "first-secret" not in run.log.read_text() and "consumed_train_samples" not in run.log.read_text()
+    new = f"--run-dir {run.folder}/new"
+    assert f"replace it by --from {run.run}" in refusal(run, f"--load {run.run} --ckpt-step 1", diff=new)
+    alone = f"--load {run.saves} --save {run.saves} --save-interval 1 --use-kl-loss --ref-update-interval 1"
+    assert "only trainer cells restore" in refusal(run, f"--ref-load {run.folder}", diff=alone)
+
+
+@pytest.mark.slow
+def test_a_full_disk_costs_recovery_saves_and_never_the_last_checkpoint(experiment):
     """The disk has room for one checkpoint and a half. Mounting it needs root."""
-    run = experiment(TRAIN_ONLY, "--num-rollout 4 --recovery-save-interval 1", gpus=2)
+    run = experiment(TRAIN_ONLY, "--num-rollout 4 --recovery-save-interval 1 --max-run-restarts 0", gpus=2)
     run.run.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", run.run], check=True)
     try:
-        with run.launched(""):
-            with run.held_in(3) as wait_for_last:
-                with run.held_in(1) as wait:
-                    wait()
-                    size = sum(file.stat().st_size for file in run.saves.glob("iter_0000000/*"))
-                    used = sum(file.stat().st_blocks * 512 for file in run.run.rglob("*"))
-                    subprocess.run(["mount", "-o", f"remount,size={used + size // 2}", run.run], check=True)
-                run.until(lambda: len(run.events("checkpoint_failed")) == 2)
-                wait_for_last()
-                assert tracked(run.saves) == 0 and [path.name for path in run.saves.glob("iter_*")] == ["iter_0000000"]
-        assert [path.name for path in run.saves.glob("iter_*")] == ["iter_0000003"], "the script's save takes the space"
-        assert not run.events("cell_dead", "launch_ended")
-        run.check_nothing_is_lost(3)
+        with run.launched("", status=1), run.held_in(3) as wait_for_last:
+            with run.held_in(1) as wait:
+                wait()
+                size = sum(file.stat().st_size for file in run.saves.glob("iter_0000000/*"))
+                used = sum(file.stat().st_blocks * 512 for file in run.run.rglob("*"))
+                subprocess.run(["mount", "-o", f"remount,size={used + size // 2}", run.run], check=True)
+            run.until(lambda: len(run.events("checkpoint_failed")) == 2)
+            wait_for_last()
+            assert tracked(run.saves) == 0 and [path.name for path in run.saves.glob("iter_*")] == ["iter_0000000"]
+            assert not run.events("cell_dead", "launch_ended")
+        assert list(finish_times(run.saves)) == [0] and "--recovery-save-interval 0" in run.log.read_text()
+        subprocess.run(["mount", "-o", "remount,size=64m", run.run], check=True)
+        run.launch("--dry-run")
+        assert run.plan()["Loads"] == f"the checkpoint {run.saves}/iter_0000000"
     finally:
         subprocess.run(["umount", "--lazy", run.run], check=True)
+
+
+def ranks():
+    """The trainer's ranks are forks of this test's own fork server."""
+    return [process for process in map(psutil.Process, forks().forks()) if "TrainRayActor" in str(process.cmdline())]
+
+
+@pytest.mark.slow
+def test_read_only_storage_and_a_write_error_each_cost_one_recovery_save(experiment):
+    """Mounting needs root."""
+    run = experiment(TRAIN_ONLY, "--num-rollout 6 --recovery-save-interval 2")
+    with run.launched(""), run.held_in(4) as wait_for_last:
+        with run.held_in(2) as wait_for_next:
+            run.until(lambda: any(event["rollout_id"] == 1 for event in run.events("accepted")))
+            subprocess.run(["mount", "--bind", "-o", "ro", run.saves, run.saves], check=True)
+            try:
+                wait_for_next()
+            finally:
+                subprocess.run(["umount", "--lazy", run.saves], check=True)
+            (rank,) = ranks()
+            rank.rlimit(resource.RLIMIT_FSIZE, (400_000, resource.RLIM_INFINITY))
+        wait_for_last()
+        rank.rlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
+        assert [event["checkpoint"][-1] for event in run.events("checkpoint_failed")] == ["1", "3"]
+    assert not run.events("cell_dead") and [path.name for path in run.saves.glob("iter_*")] == ["iter_0000005"]
+    run.check_nothing_is_lost(5)
+
+
+@pytest.mark.slow
+def test_repeated_stops_and_kills_in_saves_change_no_bit(experiment, uninterrupted):
+    run = experiment(TRAIN_ONLY, "--lr-decay-style cosine --num-rollout 6")
+    with run.held_in(2) as wait, run.launched("", STOPPED):
+        wait()
+        run.driver.send_signal(signal.SIGTERM)
+        run.driver.send_signal(signal.SIGTERM)
+    with run.held_in(4) as wait, run.launched("", -signal.SIGKILL):
+        wait()
+        victims = [run.driver, *ranks()]
+        run.driver.send_signal(signal.SIGTERM)
+        while not any(run.saves.glob("iter_0000003/*.distcp")):
+            assert run.driver.poll() is None
+        for process in victims:
+            process.kill()
+    with run.held_in(5) as wait, run.launched("--async-save --recovery-save-interval 1", -signal.SIGKILL):
+        wait()
+        for process in (run.driver, *ranks()):
+            process.kill()
+    run.launch("")
+    assert differing(uninterrupted(""), run.saves, 5) == []

@@ -28,7 +28,6 @@ from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import track
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 EOS = 1
@@ -164,7 +163,7 @@ def test_responses_that_run_ahead_end_at_their_end_also_after_a_resume(dense, tm
     with runs(dense, tmp_path, ["2-generate-SIGKILL-scheduler"]) as cluster:
         cluster.train(f"{more} --save-debug-rollout-data {tmp_path}/samples/first-{{rollout_id}}.pt")
         shutil.rmtree(tmp_path / "saved/iter_0000004")
-        track(str(tmp_path / "saved"), 2)  # This checkpoint has two open rollouts.
+        more += " --ckpt-step 2"  # This checkpoint has two open rollouts.
         events = cluster.train(f"{more} --save-debug-rollout-data {tmp_path}/samples/resumed-{{rollout_id}}.pt")
     assert deaths(events) == {"rollout": 1}
     assert [event["lost_rollouts"] for event in events if event.kind == "restored"] == [[3, 4]]

@@ -28,9 +28,6 @@ class RestartState:
     driver: str = ""
     #: A digest of the weights that the launch began with, or "" if it resumed from a checkpoint.
     initial_weights: str = ""
-    #: The rollout of the newest checkpoint that the launch has found, until that launch has come up. A user's launch may
-    #: go back to it although the log records a later one, and the restarts after its failed start must do so too.
-    allowed_rollback: int | None = None
 
     # The policy sets the next fields after a failure.
     #: The restarts since the run last made progress.

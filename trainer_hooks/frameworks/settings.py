@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import pkgutil
+from collections.abc import Mapping
 from typing import Any
 
 from trainer_hooks.arguments import OPTIMIZER_OPTIONS
@@ -76,11 +77,11 @@ class Settings:
     given_tis_function_path = ""
     #: With LoRA in cells, the options with which every rank loads the frozen model, also after a restart.
     base_model_options: dict[str, object] | None = None
+    #: With --from, until the run has its own checkpoint: the directory and the rollout with which each role begins.
+    branch: Mapping[str, tuple[str, int]] = {}
     #: A random ID of the driver. The driver's checkpoints hold `args`, and so carry this ID.
     checkpoint_identity = ""
     dashboard_samples_dir = ""
-    #: The --ckpt-step of the run's earlier launches, whose checkpoints `checkpoints/retention.py` keeps.
-    earlier_checkpoint_steps: tuple[int, ...] = ()
     #: The identities of the run's earlier drivers, by which `checkpoints/retention.py` knows its checkpoints.
     earlier_drivers: tuple[str, ...] = ()
     gpus_to_grow = 0
@@ -96,6 +97,8 @@ class Settings:
     model: dict[str, Any] | None = None
     #: `restart_state.options_digest` of the launcher. An actor that writes the event log has another command line.
     options_digest = ""
+    #: By role, the options as the framework has parsed them. `launcher/changes.py` compares them with a checkpoint's.
+    parsed_options: Mapping[str, Mapping[str, Any]] = {}
     #: The command line's --save, where the dataset position goes even if the roles have their own.
     position_directory = ""
     #: What is saved in each dump of a rollout, as in `rollouts/run_settings.py`.

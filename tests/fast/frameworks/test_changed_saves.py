@@ -6,10 +6,12 @@ from unittest import mock
 
 import pytest
 import ray
-from saving_runs import Killed, Script, rollouts_in, weights_in
+from saving_runs import Killed, Script, abandoned, going_back_in_place, rollouts_in, weights_in
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked
+from trainer_hooks.arguments import RunPoint
+from trainer_hooks.frameworks.checkpoints.branches import resolve
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, position_file, tracked
 
 
 def checkpoints(directory):
@@ -22,6 +24,7 @@ def resumes_after(script, more=""):
     return rollout
 
 
+@going_back_in_place()
 def roll_back_and_restore(script, save, rollouts=2):
     backup = shutil.copytree(save, save.with_name("backup"))
     script.run_in_cells(rollouts, "--ckpt-step 1")
@@ -29,12 +32,14 @@ def roll_back_and_restore(script, save, rollouts=2):
     backup.rename(save)
 
 
+@going_back_in_place()
 def edit_the_tracker_file_twice(script, save):
     (save / TRACKER).write_text("1")
-    script.run_in_cells(1)
+    script.run_in_cells(1, "--ckpt-step 1")
     (save / TRACKER).write_text("7")
 
 
+@going_back_in_place()
 def experiment_in_another_save(script, save, rollouts=1):
     with mock.patch.dict(script.options, save=str(save.with_name("experiment"))):
         script.run_in_cells(rollouts, "--ckpt-step 1")
@@ -44,7 +49,7 @@ def start_from_a_stale_copy(script, save):
     complete = save.rename(save.with_name("complete"))
     shutil.copytree(complete, save, ignore=shutil.ignore_patterns("iter_*[357]"))
     (save / TRACKER).write_text("1")
-    script.run_in_cells(1)
+    script.run_in_cells(1, "--ckpt-step 1")
     shutil.rmtree(save)
     complete.rename(save)
 
@@ -57,13 +62,11 @@ def test_an_undone_rollback_is_refused_and_both_remedies_work(tmp_path, undo):
     script.run_in_cells(8)
     before = checkpoints(save)
     undo(script, save)
-    message = (
-        f"--save {save}, of rollout 7, is one that the run has rolled back.* pass --load {save} with a new --output-dir"
-    )
+    message = f"--save {save}, of rollout 7, is one that the run has rolled back.* --load {save} .* new --output-dir"
     with pytest.raises(ConfigError, match=message):
         script.run_in_cells(6)
     with mock.patch.dict(script.options, save=f"{tmp_path}/another"):
-        assert resumes_after(script) == 1
+        assert resumes_after(script, "--ckpt-step 1") == 1
     script.options["output_dir"] = f"{tmp_path}/second"
     assert resumes_after(script) == 7 and checkpoints(save) == before
 
@@ -84,23 +87,20 @@ def test_a_restored_critic_alone_refuses_the_resume(tmp_path):
         script.run_in_cells(0)
 
 
-def test_only_a_new_ckpt_step_rolls_a_restored_copy_back_again(tmp_path):
-    script = Script(tmp_path, save_interval=1)
+@pytest.mark.parametrize("use_critic", [False, True])
+def test_a_run_that_an_earlier_release_has_rolled_back_resumes_and_keeps_the_abandoned_files(tmp_path, use_critic):
+    script, save = Script(tmp_path, use_critic=use_critic), tmp_path / "save"
     script.run_in_cells(8)
-    roll_back_and_restore(script, tmp_path / "save")
-    with pytest.raises(ConfigError, match="without --ckpt-step"):  # The manual lets the user leave it in the command.
-        script.run_in_cells(0, "--ckpt-step 1")
-    assert resumes_after(script, "--ckpt-step 0") == resumes_after(script) == 0
-
-
-def test_a_rollback_that_names_a_backup_in_load_survives_a_requeue(tmp_path):
-    script = Script(tmp_path)
-    script.run_in_cells(8)
-    backup = shutil.copytree(tmp_path / "save", tmp_path / "backup")
-    for _ in range(2):
-        assert resumes_after(script, f"--load {backup} --ckpt-step 3") == 3
-    with pytest.raises(ConfigError, match=f"--load {backup}, which is new"):  # It would select the rolled-back 7.
-        script.run_in_cells(0, f"--load {backup}")
+    before = checkpoints(save)
+    with going_back_in_place():
+        script.run_in_cells(2, "--ckpt-step 1")
+    with pytest.raises(ConfigError, match="complete checkpoints are those of the rollouts 1, 3"):
+        resolve(RunPoint(script.options["output_dir"], 7))
+    script.run_in_cells(2)
+    assert script.trainers["actor"].loaded == 3 and rollouts_in(save) == [1, 3, 5]
+    assert abandoned(save) == {5: before[5], 7: before[7]} and len(abandoned(f"{save}_critic")) == 2 * use_critic
+    (aside,) = save.glob("abandoned-*")
+    assert resolve(RunPoint(str(aside)))["actor"].rollout == 7 and position_file(aside, 5).read_text() == "6 1"
 
 
 def test_a_role_that_was_ahead_in_a_new_save_refuses_no_later_resume(tmp_path):
@@ -112,15 +112,12 @@ def test_a_role_that_was_ahead_in_a_new_save_refuses_no_later_resume(tmp_path):
     assert resumes_after(script) == resumes_after(script) == 1
 
 
-def test_a_refused_rollback_names_the_directories_that_have_the_checkpoint(tmp_path):
-    script, first = Script(tmp_path, use_critic=True), tmp_path / "save"
+def test_a_new_save_does_not_allow_a_rollback_either(tmp_path):
+    script = Script(tmp_path, use_critic=True)
     script.run_in_cells(4)
-    script.options |= dict(load=f"{tmp_path}/second", save=f"{tmp_path}/second")
-    script.run_in_cells(4)
-    message = f"--load {first} for the actor and --load {first}_critic for the critic.* pass --load {first} with a new"
-    with pytest.raises(ConfigError, match=message):
-        script.run_in_cells(0, "--ckpt-step 3")
-    assert resumes_after(script, f"--ckpt-step 3 --load {first} --critic-load {first}_critic") == 3
+    script.options["save"] = f"{tmp_path}/second"
+    with pytest.raises(ConfigError, match="no launch goes back in place"):
+        script.run_in_cells(0, "--ckpt-step 1")
 
 
 def test_a_copied_run_saves_before_its_restart(tmp_path):
@@ -146,11 +143,13 @@ def test_recovery_saves_do_not_depend_on_file_times(tmp_path):
 
 
 @pytest.mark.parametrize("options", [{}, {"use_critic": True}, {"lora_rank": 8}], ids=str)
-def test_a_run_whose_latest_checkpoint_was_removed_resumes_from_the_one_before(tmp_path, options):
+def test_a_run_whose_latest_checkpoint_was_removed_resumes_from_the_one_before_on_request(tmp_path, options):
     script = Script(tmp_path, save_interval=4, recovery_save_interval=1, **options)
     script.run_in_cells(6)
     shutil.rmtree(path_of(tmp_path / "save", 5))
-    assert resumes_after(script) == tracked(tmp_path / "save") == 3
+    with pytest.raises(ConfigError, match=f"has saved {tmp_path}/save/iter_0000005, but cannot .* add --ckpt-step 3"):
+        script.run_in_cells(0)
+    assert resumes_after(script, "--ckpt-step 3") == tracked(tmp_path / "save") == resumes_after(script) == 3
 
 
 @pytest.mark.parametrize("save", ["save", "second"])
@@ -162,7 +161,7 @@ def test_a_run_whose_checkpoints_are_out_of_sight_is_refused_and_resumes_once_th
     checkpoint = path_of(tmp_path / save, 3)
     checkpoint.rename(tmp_path / "away")
     log = (tmp_path / "output/events.jsonl").read_bytes()
-    with pytest.raises(ConfigError, match="latest checkpoint, of rollout 3, .* add --ckpt-step 1 to roll the run back"):
+    with pytest.raises(ConfigError, match="iter_0000003, but cannot find it.* gone for good, add --ckpt-step 1"):
         script.run_in_cells(2)
     assert (tmp_path / "output/events.jsonl").read_bytes() == log
     (tmp_path / "away").rename(checkpoint)
@@ -179,14 +178,17 @@ def test_a_run_whose_only_checkpoint_was_removed_returns_to_its_origin_on_reques
     assert resumes_after(script, "--ckpt-step 1") == 1
 
 
-@pytest.mark.parametrize("use_critic", [False, True])
-def test_a_resume_from_an_older_checkpoint_names_the_missing_one(tmp_path, caplog, use_critic):
-    script = Script(tmp_path, use_critic=use_critic)
-    script.run_in_cells(4)
-    assert resumes_after(script) == 3 and "cannot find" not in caplog.text
-    shutil.rmtree(missing := path_of(tmp_path / "save", 3))
-    assert resumes_after(script) == 1
-    assert f"has saved {missing}, but cannot find it" in caplog.text
+@pytest.mark.parametrize("option", ["", "--ckpt-step 1"])
+@pytest.mark.parametrize("change", ["hidden", "a later one is removed"])
+def test_no_launch_passes_over_a_sound_checkpoint(tmp_path, change, option):
+    script = Script(tmp_path, use_critic=True)
+    script.run_in_cells(6)
+    if change == "hidden":
+        (tmp_path / "save" / TRACKER).write_text("1")
+    else:
+        shutil.rmtree(path_of(tmp_path / "save", 5))
+    with pytest.raises(ConfigError, match="no launch goes back" if option else "cannot find it or the tracker file"):
+        script.run_in_cells(0, option)
 
 
 def test_a_run_without_any_checkpoint_left_does_not_start_over(tmp_path):

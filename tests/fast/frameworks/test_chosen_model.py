@@ -166,6 +166,7 @@ def test_an_actor_does_not_load_the_critic_that_has_overwritten_it(tmp_path, row
 def test_without_cells_the_roles_do_not_resume_from_different_rollouts(tmp_path):
     script = Script(tmp_path, cells=False, use_critic=True)
     launch(script, 4)
+    shutil.rmtree(path_of(tmp_path / "save_critic", 3))
     track(f"{tmp_path}/save_critic", 1)
     with pytest.raises(ConfigError, match=f"both have saved, such as 1, into {tmp_path}/save/{TRACKER}"):
         launch(script, 2)

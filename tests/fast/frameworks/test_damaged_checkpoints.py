@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from saving_runs import Script, weights_in
+from saving_runs import Script, abandoned, weights_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints import adapters, resume
@@ -69,7 +69,7 @@ def test_a_resume_names_the_cut_file_changes_nothing_and_goes_on_once_it_is_rest
     assert resume.prepare_resume(script.parse())
 
 
-@pytest.mark.parametrize("name", [*OF_CHECKPOINT, MARK])
+@pytest.mark.parametrize("name", OF_CHECKPOINT)
 def test_a_resume_names_a_purged_file(tmp_path, name):
     script = saved_run(tmp_path)
     (file := tmp_path / "save" / name).unlink()
@@ -77,14 +77,16 @@ def test_a_resume_names_a_purged_file(tmp_path, name):
         resume.prepare_resume(script.parse())
 
 
-@pytest.mark.parametrize(("damage", "name"), [(cut, SHARD), (os.unlink, MARK)])
+@pytest.mark.parametrize(("damage", "name"), [(cut, SHARD), (os.unlink, MARK), (cut, OF_POSITION[0])])
 def test_the_rollback_that_the_error_offers_works(tmp_path, damage, name):
     script = saved_run(tmp_path)
     damage(tmp_path / "save" / name)
-    with pytest.raises(ConfigError, match=f"add --ckpt-step 1. To continue .* pass --load {tmp_path}/save with"):
+    with pytest.raises(ConfigError, match="iter_0000003|_dict_3.pt") as refusal:
         script.run_in_cells(1)
-    script.run_in_cells(0, "--ckpt-step 1")
-    assert script.trainers["actor"].weights == weights_in(tmp_path / "save", 1)
+    assert "add --ckpt-step 1." in str(refusal.value)
+    script.run_in_cells(2, "--ckpt-step 1")
+    assert list(abandoned(tmp_path / "save")) == [3] * (name != MARK), "the rest of its copy may still arrive"
+    assert script.trainers["actor"].weights[:4] == weights_in(tmp_path / "save", 1)
 
 
 def test_a_run_with_a_run_dir_is_not_told_to_pass_another_save(tmp_path):
@@ -92,7 +94,7 @@ def test_a_run_with_a_run_dir_is_not_told_to_pass_another_save(tmp_path):
     args = saved_run(tmp_path).parse()
     args.run_dir = args.output_dir
     cut(tmp_path / "save" / SHARD)
-    with pytest.raises(ConfigError, match=f"pass --load {tmp_path}/save with a new --run-dir, and") as refusal:
+    with pytest.raises(ConfigError, match=f"pass --from {tmp_path}/save.:N. with a new --run-dir") as refusal:
         resume.prepare_resume(args)
     assert "--save" not in str(refusal.value) and "--output-dir" not in str(refusal.value)
 
@@ -112,7 +114,7 @@ def test_a_launch_without_cells_is_checked_too(tmp_path, name):
     cut(file := tmp_path / "save" / name)
     with pytest.raises(ConfigError, match=f"{file} (is cut|has only)") as refusal:
         resume.prepare_without_cells(script.parse())
-    assert "roll this run back" not in str(refusal.value)
+    assert "beyond repair" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.EACCES, errno.ENOENT])

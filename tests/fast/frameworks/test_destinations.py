@@ -59,14 +59,17 @@ def test_a_second_experiment_is_refused_and_changes_nothing(tmp_path, cells, lor
 
 
 @with_and_without_cells
-@pytest.mark.parametrize("more", ["", "--ckpt-step 1", "--finetune"])
+@pytest.mark.parametrize("more", ["--ckpt-step 1", "--finetune", "--start-rollout-id 0"])
 @pytest.mark.parametrize("use_critic", [False, True])
-def test_a_launch_may_save_where_it_loads(tmp_path, cells, more, use_critic):
+def test_a_launch_may_save_where_it_loads_but_not_go_back_there(tmp_path, cells, more, use_critic):
     first = Script(tmp_path, num_trainer_cells=cells, use_critic=use_critic)
     launch(first, 4)
-    second = second_run(first, tmp_path, load=first.options["save"])
-    launch(second, 2, more)
-    assert {trainer.loaded for trainer in second.trainers.values()} == {{"": 3, "--ckpt-step 1": 1}.get(more)}
+    second, before = second_run(first, tmp_path, load=first.options["save"]), files(tmp_path)
+    with pytest.raises(ConfigError, match="has a complete checkpoint of rollout 3, and no launch goes back in place"):
+        launch(second, 2, more)
+    assert files(tmp_path) == before
+    launch(second, 2)
+    assert {trainer.loaded for trainer in second.trainers.values()} == {3}
 
 
 @with_and_without_cells
@@ -112,18 +115,17 @@ def test_without_cells_only_an_adapter_path_continues_lora(tmp_path):
 def test_a_missing_tracker_file_does_not_give_up_a_run(tmp_path):
     script = Script(tmp_path, num_trainer_cells=None)
     launch(script, 2)
-    (tmp_path / "save" / TRACKER).unlink()  # The first save ended just before that file.
-    launch(script, 4)
     (tmp_path / "save" / TRACKER).unlink()
     with pytest.raises(ConfigError, match=f"{OTHERS}.* and restore {tmp_path}/save/{TRACKER}"):
         launch(script, 4)
 
 
-def test_a_job_in_which_only_the_critic_has_trained_is_requeued_without_cells(tmp_path):
+def test_a_job_in_which_only_the_critic_has_trained_does_not_start_over_without_cells(tmp_path):
     script = Script(tmp_path, num_trainer_cells=None, use_critic=True, num_critic_only_steps=4)
     launch(script, 4)
     shutil.rmtree(tmp_path / "save")
-    launch(script, 2)
+    with pytest.raises(ConfigError, match=f"The critic's --save {tmp_path}/save_critic {OTHERS}"):
+        launch(script, 2)
 
 
 @pytest.mark.parametrize(
@@ -151,7 +153,7 @@ def test_a_launch_that_saves_nothing_and_a_trial_pass(tmp_path, options):
 def test_exports_belong_to_the_run_that_wrote_them(tmp_path, cells, export):
     first = Script(tmp_path / "a", num_trainer_cells=cells, save_hf=f"{tmp_path}/a/{export}")
     launch(first, 4)
-    launch(first, 2, "--ckpt-step 1")
+    launch(first, 2)
     other = Script(tmp_path / "b", num_trainer_cells=cells)
     launch(other, 2)
     for run in (other, Script(tmp_path / "c", num_trainer_cells=cells)):

@@ -1,13 +1,16 @@
-"""A recovery save that fills the disk is removed, and never costs a checkpoint of the script."""
+"""A recovery save that fails is removed and skipped, and no failure costs the run's last checkpoint."""
 
 import errno
 from types import SimpleNamespace
 
 import pytest
-from saving_runs import Killed, Script, rollouts_in, weights_in
+from saving_runs import Script, rollouts_in, weights_in
 
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, tracked
+from trainer_hooks.frameworks.checkpoints.directories import is_complete, tracked
+from trainer_hooks.frameworks.checkpoints.retention import Pruner
+from trainer_hooks.frameworks.settings import SETTINGS
 
 
 class SmallDisk(Script):
@@ -15,7 +18,7 @@ class SmallDisk(Script):
 
     def __init__(self, root, monkeypatch, room, **options):
         super().__init__(root, **dict(recovery_save_interval=1, save_interval=100) | options)
-        self.root, self.room, self.kills_at_write = root, room, None
+        self.root, self.room = root, room
         monkeypatch.setattr(directories, "is_full", lambda _: len(list(root.glob("*/iter_*/common.pt"))) > self.room)
 
     @property
@@ -23,13 +26,11 @@ class SmallDisk(Script):
         return [self.options["save"] + suffix for suffix in ("", "_critic")[: 1 + self.options["use_critic"]]]
 
     def before_write(self, trainer, rollout):
-        self.writer, self.writing = trainer, rollout
+        self.writer = trainer
 
     def point(self, name):
         for save in self.saves:
             assert tracked(save) is None or is_complete(save, tracked(save))
-        if name == "write" and self.writing == self.kills_at_write:
-            raise Killed
         if name == "write" and directories.is_full(self.root):
             self.writer._writing = None
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -51,37 +52,45 @@ def test_the_run_goes_on_and_resumes_from_what_has_fitted(tmp_path, monkeypatch,
 
 
 @pytest.mark.parametrize("use_critic", [False, True])
-def test_the_script_saves_wherever_the_framework_alone_could(tmp_path, monkeypatch, use_critic):
-    script = SmallDisk(tmp_path, monkeypatch, 2 + 2 * use_critic, use_critic=use_critic, save_interval=3, num_rollout=6)
-    script.run_in_cells(6)
-    assert [rollouts_in(save) for save in script.saves] == [[2, 5]] * len(script.saves)
+def test_the_scripts_save_never_takes_the_space_of_the_only_checkpoint(tmp_path, monkeypatch, use_critic):
+    """Another job might take that space first."""
+    script = SmallDisk(tmp_path, monkeypatch, 1 + use_critic, use_critic=use_critic, num_rollout=3)
+    with pytest.raises(OSError, match="No space left"):
+        script.run_in_cells(3)
+    assert all(weights_in(save, 0) for save in script.saves)
+    script.room = 10
+    script.run_in_cells(3)
+    assert script.trainers["actor"].loaded == 0 and all(rollouts_in(save) == [2] for save in script.saves)
 
 
-def test_a_kill_after_the_scripts_save_has_taken_the_space_returns_to_the_scripts_last_one(tmp_path, monkeypatch):
-    script = SmallDisk(tmp_path, monkeypatch, 2, save_interval=3)
-    before_write = script.before_write
+def test_the_scripts_save_takes_the_space_of_earlier_recovery_checkpoints(tmp_path, monkeypatch):
+    script = SmallDisk(tmp_path, monkeypatch, 2, num_rollout=3, recovery_save_interval=None)
+    monkeypatch.setattr(directories, "lacks_room", lambda save: len(rollouts_in(save)) >= script.room)
+    script.options[SETTINGS] = {"measures_recovery_interval": True}
+    for rollouts in (1, 2):  # The checkpoint from which the user has resumed would stay.
+        script.run_in_cells(rollouts)
+    assert rollouts_in(script.saves[0]) == [2]
 
-    def kill_second_attempt(trainer, rollout):
-        script.kills_at_write = 5 if rollout == 5 and not path_of(script.saves[0], 3).exists() else None
-        before_write(trainer, rollout)
 
-    script.before_write = kill_second_attempt
-    with pytest.raises(Killed):
-        script.run_in_cells(6)
-    monkeypatch.setenv("TRAINER_HOOKS_RESTART_STATE", '{"is_restart": true}')
+@pytest.mark.parametrize("use_critic", [False, True])
+@pytest.mark.parametrize("where", ["rank", "driver"])
+@pytest.mark.parametrize("error", [OSError(errno.EROFS, "Read-only file system"), RuntimeError("iostream error")])
+def test_every_failure_of_a_recovery_save_is_logged_and_skipped(tmp_path, monkeypatch, error, where, use_critic):
+    script = Script(tmp_path, recovery_save_interval=1, save_interval=100, use_critic=use_critic)
+    begin_save = Pruner.begin_save
+
+    def fail(place, role, rollout):
+        if (place, role, rollout) == (where, "actor", 1):
+            raise error
+
+    script.before_write = lambda trainer, rollout: fail("rank", trainer.role, rollout)
+    monkeypatch.setattr(Pruner, "begin_save", lambda *at, **how: fail("driver", *at[1:]) or begin_save(*at, **how))
+    script.run_in_cells(2)
+    (failed,) = [event for event in read_events(script.run.log.path) if event.kind == "checkpoint_failed"]
+    assert str(error) in failed["cause"]
+    assert all((rollouts_in(one.args.save), tracked(one.args.save)) == ([0], 0) for one in script.trainers.values())
     script.run_in_cells(0)
-    assert script.trainers["actor"].weights == weights_in(script.saves[0], 2) and tracked(script.saves[0]) == 2
-
-
-def test_another_failure_of_a_recovery_save_is_not_ignored(tmp_path, monkeypatch):
-    script = SmallDisk(tmp_path, monkeypatch, 10)
-
-    def fail(trainer, rollout):
-        raise OSError(errno.EIO, "Input/output error")
-
-    script.before_write, script.writing = fail, None
-    with pytest.raises(OSError, match="Input/output error"):
-        script.run_in_cells(1)
+    assert script.trainers["actor"].loaded == 0
 
 
 def test_a_recovery_save_that_cannot_fit_is_not_begun(tmp_path, monkeypatch):

@@ -3,14 +3,14 @@
 import json
 import logging
 import shutil
-import threading
+from concurrent.futures import Future
 from pathlib import Path
 from unittest import mock
 
 import pytest
 import ray
 from megatron.core.dist_checkpointing import serialization
-from saving_runs import STEPS, Killed, Script, rollouts_in, weights_in
+from saving_runs import STEPS, Killed, Script, abandoned, going_back_in_place, rollouts_in, weights_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.adapter import adapter
@@ -77,12 +77,13 @@ def test_another_runs_checkpoints_in_save_refuse_the_resume(tmp_path, load):
     assert files(tmp_path) == before
 
 
-def test_a_run_that_has_not_saved_yet_resumes_beside_the_checkpoints_that_its_save_already_held(tmp_path):
+def test_a_run_that_an_earlier_release_began_before_the_last_checkpoint_in_its_save_resumes(tmp_path):
     script = Script(tmp_path)
     script.run_alone(8)
-    for _ in range(2):
+    with going_back_in_place():
         script.run_in_cells(1, "--ckpt-step 3")
-        assert script.trainers["actor"].loaded == 3
+    script.run_in_cells(2, "--ckpt-step 3")
+    assert script.trainers["actor"].loaded == 3 and sorted(abandoned(tmp_path / "save")) == [5, 7]
 
 
 def test_an_older_backup_in_save_is_refused_until_the_user_chooses(tmp_path):
@@ -91,31 +92,18 @@ def test_an_older_backup_in_save_is_refused_until_the_user_chooses(tmp_path):
     shutil.copytree(tmp_path / "save", tmp_path / "backup")
     script.run_in_cells(2)
     script.options |= dict(load=f"{tmp_path}/backup", save=f"{tmp_path}/backup")
-    with pytest.raises(ConfigError, match=f"of rollout 5, was saved in {tmp_path}/save, .* add --ckpt-step 3 "):
+    with pytest.raises(ConfigError, match=f"has saved {tmp_path}/save/iter_0000005, .* add --ckpt-step 3"):
         script.run_in_cells(0)
-    for options, loaded in ((f"--load {tmp_path}/save", 5), ("--ckpt-step 3", 3)):
-        script.run_in_cells(0, options)
-        assert script.trainers["actor"].loaded == loaded
-
-
-@pytest.mark.parametrize("recovery", [None, 1])
-def test_a_second_stage_spares_the_checkpoints_of_the_first_with_their_positions(tmp_path, caplog, recovery):
-    script = Script(tmp_path, use_critic=True)
-    script.run_alone(8)
-    before = {path: data for path, data in files(tmp_path).items() if path.suffix != ".txt"}
-    script.options |= dict(save_interval=10, recovery_save_interval=recovery)
-    script.run_in_cells(10, "--start-rollout-id 0")
-    assert before.items() <= files(tmp_path).items()
-    assert rollouts_in(tmp_path / "save") == rollouts_in(tmp_path / "save_critic") == [1, 3, 5, 7, 9]
-    assert caplog.text.count("is skipped") == bool(recovery)
+    script.run_in_cells(0, f"--load {tmp_path}/save")
+    assert script.trainers["actor"].loaded == 5
 
 
 def test_a_position_without_a_checkpoint_does_not_prevent_a_recovery_save(tmp_path):
-    script = Script(tmp_path, save_retain_interval=2)
-    script.run_alone(8)
-    script.options |= dict(save_interval=10, save_retain_interval=None, recovery_save_interval=1)
-    script.run_in_cells(4, "--start-rollout-id 0")
-    assert rollouts_in(tmp_path / "save") == [3, 7] and position_file(tmp_path / "save", 3).read_text() == "4 2"
+    script = Script(tmp_path, save_interval=10, recovery_save_interval=1)
+    position_file(tmp_path / "save", 3).parent.mkdir(parents=True)
+    position_file(tmp_path / "save", 3).write_text("of a killed launch")
+    script.run_in_cells(4)
+    assert rollouts_in(tmp_path / "save") == [3] and position_file(tmp_path / "save", 3).read_text() == "4 1"
 
 
 def test_a_checkpoint_beside_the_positions_takes_its_number_although_the_roles_save_elsewhere(tmp_path):
@@ -137,7 +125,7 @@ def test_the_recovery_checkpoint_of_another_run_stays_with_its_position(tmp_path
     script.run_in_cells(3)
     before = weights_in(tmp_path / "save", 2), position_file(tmp_path / "save", 2).read_text()
     script.options["output_dir"] = f"{tmp_path}/second"
-    script.run_in_cells(5, "--start-rollout-id 0")
+    script.run_in_cells(5)
     assert (weights_in(tmp_path / "save", 2), position_file(tmp_path / "save", 2).read_text()) == before
 
 
@@ -172,24 +160,6 @@ def test_megatron_does_not_call_a_marked_directory_corrupted(tmp_path, caplog):
     assert caplog.messages == [f"{message}1"]
 
 
-def test_a_rollback_keeps_its_checkpoint_and_deletes_the_abandoned_recovery_checkpoint(tmp_path):
-    script = Script(tmp_path, recovery_save_interval=1)
-    script.run_in_cells(9)
-    script.options["save_retain_interval"] = 2
-    for rollouts in (0, 2):
-        script.run_in_cells(rollouts, "--ckpt-step 3")
-    assert rollouts_in(tmp_path / "save") == [1, 3, 5, 7]
-
-
-def test_the_checkpoint_of_a_rollback_stays_after_the_option_is_gone(tmp_path):
-    script = Script(tmp_path)
-    script.run_in_cells(8)
-    script.options["save_retain_interval"] = 2
-    script.run_in_cells(1, "--ckpt-step 3")
-    script.run_in_cells(2)
-    assert rollouts_in(tmp_path / "save") == [1, 3, 5, 7]
-
-
 def test_a_checkpoint_that_only_one_role_has_completed_is_not_deleted_as_the_previous_one(tmp_path):
     script = Script(tmp_path, use_critic=True)
     script.run_in_cells(2)
@@ -201,14 +171,12 @@ def test_a_checkpoint_that_only_one_role_has_completed_is_not_deleted_as_the_pre
 
 
 def test_a_save_waits_for_the_deletion_of_its_directory(tmp_path, monkeypatch):
-    script = Script(tmp_path, recovery_save_interval=1)
-    script.run_in_cells(5)
-    may_delete = threading.Event()
+    pruner, args = retention.Pruner(), Script(tmp_path).parse()
+    pruner.add_role("actor", args)
+    pruner._deletions[path_of(args.save, 4)] = Future()
     monkeypatch.setattr(retention, "_DELETE_S", 0.01)
-    monkeypatch.setattr(retention.shutil, "rmtree", lambda path: may_delete.wait(60))
     with pytest.raises(TimeoutError, match="iter_0000004 cannot be saved"):
-        script.run_in_cells(3, "--ckpt-step 1")
-    may_delete.set()
+        pruner.begin_save("actor", 4, by_script=True, temporary=False, overwrites=True)
 
 
 def test_a_restart_between_the_scripts_saves_leaves_no_extra_checkpoint(tmp_path):

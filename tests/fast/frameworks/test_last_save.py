@@ -31,7 +31,7 @@ class Group:
         self.role, self.args, self._calls, self.saver = role, args, calls, self
         self.trained, self.latest, self.pending = 4, 1, None
         self.is_within_rollout, self.is_finite, self.prunes = False, True, True
-        self.takes = 0
+        self.takes, self.failure = 0, "the disk of --save is full"
         self.run = SimpleNamespace(trainers=threading.RLock())
         self.timeouts = SimpleNamespace(progress_s=1.0)
 

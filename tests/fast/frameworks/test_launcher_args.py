@@ -372,7 +372,9 @@ def test_a_script_that_would_start_sglang_by_itself_is_rejected(source, words, t
     (script := tmp_path / "run.py").write_text(source)
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "argv", [])
-    with pytest.raises(SystemExit, match="run.py does not call execute_train; .* -m trainer_hooks.fake train.py"):
+    with pytest.raises(
+        SystemExit, match="run.py does not call execute_train; .* -m trainer_hooks.fake and our options"
+    ):
         launch(make_host(), [str(script), *words, "--rollout-backend", "megatron"])
 
 

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from experiments import Experiment, no_ray, run_baseline  # noqa: F401
+from saving_runs import going_back_in_place
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import read_events
@@ -28,18 +29,20 @@ def files(root):
 
 
 @pytest.mark.parametrize("step", [0, 1])
-def test_a_rollback_holds_until_the_next_save_and_does_not_repeat_itself(run, caplog, step):
-    back = f"--ckpt-step {step}"
-    assert run.launch(1, "before", options=back) == step + 1 and run.is_right
-    assert f"{back} rolls the run back from rollout 3" in caplog.text
-    assert run.launch(2, options=back) == step + 1 and run.is_right and "resumes without" not in caplog.text
-    assert run.launch(1, options=back) == step + 3 and run.is_right and f"resumes without {back}," in caplog.text
-    assert run.problems() == []
+def test_a_rollback_is_refused_with_the_options_of_its_branch(run, tmp_path, step):
+    before = files(tmp_path)
+    with pytest.raises(ConfigError, match=f"complete checkpoint of rollout 3.* NEW_DIR --from {run.output}:{step}"):
+        run.launch(1, options=f"--ckpt-step {step}")
+    assert files(tmp_path) == before and run.launch(1) == 4
 
 
-def test_the_same_step_rolls_back_again_after_a_save_without_it(run):
-    assert [run.launch(1, options=options) for options in ("--ckpt-step 1", "", "--ckpt-step=1")] == [2, 3, 2]
-    assert run.is_right and run.problems() == []
+def test_the_step_of_an_earlier_releases_rollback_is_refused_and_passed_over_only_by_a_restart(run, monkeypatch):
+    with going_back_in_place():
+        run.launch(1, options="--ckpt-step 1")
+    with pytest.raises(ConfigError, match="To continue the run, leave out --ckpt-step"):
+        run.launch(1, options="--ckpt-step 1")
+    monkeypatch.setenv("TRAINER_HOOKS_RESTART_STATE", '{"is_restart": true}')
+    assert run.launch(1, options="--ckpt-step 1") == 3 and run.is_right and run.problems() == []
 
 
 @pytest.mark.parametrize("flag", ["--no-load-optim", "--no-load-rng"])
@@ -57,7 +60,7 @@ def test_a_part_is_left_out_only_of_the_checkpoints_from_before_the_option(run, 
         ("--ckpt-step 7", "--ckpt-step 7: the run's complete checkpoints are those of the rollouts 0, 1, 2, 3"),
         ("--finetune", "--finetune, which is new"),
         ("--start-rollout-id 0", "--start-rollout-id 0, which is new; leave it out to resume after rollout 3"),
-        ("--load {other}", "which is new and has another run's checkpoint"),
+        ("--load {other}", "in which the actor would take another run's checkpoint"),
     ],
 )
 def test_a_refusal_is_one_line_with_the_two_choices_and_changes_no_file(run, tmp_path, options, reason):
@@ -97,11 +100,10 @@ def test_a_branch_notes_the_step_that_it_began_with(tmp_path):
         2,
         2,
     ]
-    with pytest.raises(ConfigError, match="--ckpt-step 4, which is new and names another run's checkpoint"):
-        run.launch(1, options=f"--load {parent} --ckpt-step 4")
+    with pytest.raises(ConfigError, match="in which the actor would take another run's checkpoint"):
+        run.launch(1, options=f"--load {parent} --ckpt-step 5")
     moved = shutil.move(parent, tmp_path / "moved")
     assert run.launch(0, options=f"--load {moved} --ckpt-step 2") == 6
-    assert run.launch(1, options=f"--load {run.save} --ckpt-step 4") == 5 and run.is_right
 
 
 def test_options_that_agree_with_the_resume_are_accepted(run, caplog):
@@ -132,7 +134,7 @@ def test_a_run_of_an_earlier_release_is_not_rolled_back_by_an_option_that_it_may
         patched.setattr(role_saver, "Settings", old)
         run.launch(4)
     assert [run.launch(1, options="--ckpt-step 1 --no-load-optim") for _ in range(2)] == [4, 5]
-    assert "without --ckpt-step 1, --no-load-optim, because an earlier release" in caplog.text
+    assert "without --ckpt-step 1, --no-load-optim, because" in caplog.text
     assert not run.args.no_load_optim
 
 

@@ -158,19 +158,20 @@ def test_the_ranks_say_when_a_checkpoint_is_complete(tmp_path, monkeypatch):
     assert len(logged(script, "checkpoint", "seconds")) == 3
 
 
-def test_an_interrupted_rollback_can_be_corrected_or_dropped(tmp_path):
+def test_a_launch_that_is_interrupted_before_its_load_has_passed_over_nothing(tmp_path):
     def interrupt(name):
         raise Killed
 
     script = Script(tmp_path, save_interval=1)
-    script.run_in_cells(8)
-    for options, loaded in (("", 7), ("--ckpt-step 5", 5)):
-        script.point = interrupt
-        with pytest.raises(Killed):
-            script.run_in_cells(0, "--ckpt-step 0")
-        del script.point
-        script.run_in_cells(0, options)
-        assert script.trainers["actor"].loaded == tracked(tmp_path / "save") == loaded
+    script.run_in_cells(3)
+    away = directories.path_of(tmp_path / "save", 2).rename(tmp_path / "away")
+    script.point = interrupt
+    with pytest.raises(Killed):
+        script.run_in_cells(0, "--ckpt-step 1")
+    del script.point
+    away.rename(directories.path_of(tmp_path / "save", 2))
+    script.run_in_cells(0)
+    assert script.trainers["actor"].loaded == tracked(tmp_path / "save") == 2
 
 
 @pytest.mark.parametrize("load", ["initial", "old", "new"])
@@ -193,10 +194,10 @@ def test_a_run_does_not_return_to_an_earlier_directory_if_its_last_one_is_out_of
         script.run_in_cells(2)
     shutil.move(tmp_path / "second", tmp_path / "moved")
     script.options["save"] = f"{tmp_path}/third"
-    with pytest.raises(ConfigError, match=f"of rollout 3, was saved in {tmp_path}/second, .* add --ckpt-step 1 "):
+    with pytest.raises(ConfigError, match=f"has saved {tmp_path}/second/iter_0000003, .* add --ckpt-step 1"):
         script.run_in_cells(2)
     shutil.rmtree(tmp_path / "first")
-    with pytest.raises(ConfigError, match=f"--save {tmp_path}/second shows none.*pass --load DIRECTORY with"):
+    with pytest.raises(ConfigError, match=f"--save {tmp_path}/second shows none.*pass --load DIRECTORY .*with"):
         script.run_in_cells(2)
     script.options["save"] = f"{tmp_path}/moved"
     script.run_in_cells(0)
@@ -207,7 +208,7 @@ def test_a_refusal_offers_the_directory_that_has_the_checkpoints(tmp_path):
     script = Script(tmp_path)
     script.run_in_cells(2)
     script.options["save"] = f"{tmp_path}/new"
-    with pytest.raises(ConfigError, match=f"pass --load {tmp_path}/save with a new --output-dir"):
+    with pytest.raises(ConfigError, match=f"pass --load {tmp_path}/save .* with a new --output-dir"):
         script.run_in_cells(2, "--finetune")
 
 
@@ -221,15 +222,3 @@ def test_a_full_disk_is_called_that(tmp_path, monkeypatch, number, is_full):
     error = RuntimeError("basic_ios::clear: iostream error")
     exit_path._note_full_disk(Namespace(save=str(tmp_path), output_dir="run"), error)
     assert (f"The disk of --save {tmp_path} is full" in str(vars(error).get("__notes__"))) == is_full
-
-
-def test_a_refused_rollback_names_the_role_whose_load_option_is_wrong(tmp_path):
-    Script(tmp_path, use_critic=True, save_interval=1).run_in_cells(3)
-    second = dict(output_dir=f"{tmp_path}/output2", save=f"{tmp_path}/second")
-    script = Script(tmp_path, use_critic=True, save_interval=1, **second)
-    script.run_in_cells(3, "--start-rollout-id 0")
-    rollback = f"--load {tmp_path}/second --ckpt-step 1"
-    with pytest.raises(ConfigError, match=f"pass --load {tmp_path}/second_critic for the critic"):
-        script.run_in_cells(1, rollback)
-    script.run_in_cells(1, f"{rollback} --critic-load {tmp_path}/second_critic")
-    assert logged(script, "restored", "lost_rollouts") == [[2]]

@@ -21,9 +21,15 @@ from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
-from trainer_hooks.frameworks.launcher import defaults
+from trainer_hooks.frameworks.launcher import defaults, run_dir
 from trainer_hooks.frameworks.launcher.plan import Plan
-from trainer_hooks.frameworks.launcher.run_dir import check_save, expand_command_line, refuse_preview_of_live_run
+from trainer_hooks.frameworks.launcher.run_dir import (
+    Command,
+    check_save,
+    expand_command_line,
+    refuse_preview_of_live_run,
+    save_nothing_without_trainer,
+)
 from trainer_hooks.frameworks.launcher.step_gate import UnreadCode
 from trainer_hooks.frameworks.releases.installed import Installed
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
@@ -39,10 +45,9 @@ def expand(tmp_path, monkeypatch):
 
     def expand(command, diff="--run-dir run"):
         monkeypatch.setattr(sys, "argv", ["train.py", *f"{command} {diff}".split()])
-        passed_over = expand_command_line()
+        command = expand_command_line()
         expanded = [*sys.argv]
-        assert expand_command_line() is None and sorted(sys.argv) == sorted(expanded), "a second parse changes nothing"
-        return passed_over
+        assert expand_command_line() == command and sys.argv == expanded, "a second parse changes nothing"
 
     return expand
 
@@ -52,27 +57,27 @@ def last(flag):
 
 
 @pytest.mark.parametrize(
-    ("script", "begins_with", "passes_over"),
+    ("script", "begins_with"),
     [
-        ("--ref-load base --load old --save old", None, True),
-        ("--megatron-to-hf-mode bridge --load old --save old", None, True),
-        ("--ref-load base --load=new --save=new", None, False),
-        ("--load old --save old", "old", False),
-        ("--ref-load base --load sft --save sft", "sft", False),
-        ("--ref-load base --load sft --save new", "sft", False),
-        ("--ref-load base --load old", "old", False),
-        ("--ref-load base", None, False),
-        ("--ref-load base --load old --save old --save run/checkpoints", "old", False),
-        ("--ref-load base --load old --save old --load run/checkpoints --save run/checkpoints", None, False),
-        ("--ref-load base --load sft --save new --load run/checkpoints --save run/checkpoints", "sft", False),
-        ("--ref-load base --load sft --save old --load old --save run/checkpoints", "old", False),
-        ("--ref-load base --load sft --load=", None, False),
+        ("--ref-load base --load old --save old --load=", None),
+        ("--megatron-to-hf-mode bridge --load old --save old --load old", "old"),
+        ("--ref-load base --load=new --save=new", None),
+        ("--load old --save old", "old"),
+        ("--ref-load base --load sft --save sft", "sft"),
+        ("--ref-load base --load sft --save new", "sft"),
+        ("--ref-load base --load old", "old"),
+        ("--ref-load base", None),
+        ("--ref-load base --load old --save old --save run/checkpoints", "old"),
+        ("--ref-load base --load old --save old --load run/checkpoints --save run/checkpoints", None),
+        ("--ref-load base --load sft --save new --load run/checkpoints --save run/checkpoints", "sft"),
+        ("--ref-load base --load sft --save old --load old --save run/checkpoints", "old"),
+        ("--ref-load base --load sft --load=", None),
     ],
 )
 def test_the_run_saves_and_resumes_in_its_directory_and_begins_as_the_script_would(
-    expand, tmp_path, script, begins_with, passes_over
+    expand, tmp_path, script, begins_with
 ):
-    assert expand(script) == (Path("old/iter_0000007") if passes_over else None)
+    expand(script)
     assert last("--load") == last("--save") == str(tmp_path / "run/checkpoints") and last("--output-dir") == "run"
     assert initial_load() == begins_with and not Path("run").exists()
 
@@ -105,7 +110,8 @@ def test_a_command_without_the_option_keeps_its_meaning(expand, command, added):
     ("command", "part"),
     [
         ("--output-dir other", "leave out --output-dir other"),
-        ("--ref-load base --load old --save old --ckpt-step 3", "--ckpt-step 3 refers to the script's own checkpoints"),
+        ("--ref-load base --load old --save old --ckpt-step 3", "own run is under way in old"),
+        ("--megatron-to-hf-mode bridge --load old --save old", "own run is under way in old"),
         ("--megatron-config-path missing.yaml", "no such file"),
     ],
 )
@@ -114,16 +120,44 @@ def test_a_contradiction_is_refused(expand, command, part):
         expand(command)
 
 
-def test_a_run_that_has_begun_can_roll_back_beside_the_scripts_old_checkpoints(expand):
+def test_a_run_that_has_begun_resumes_beside_the_scripts_old_checkpoints(expand):
     Path("run").mkdir()
     Path("run/events.jsonl").touch()
-    assert expand("--ref-load base --load old --save old --ckpt-step 3 --output-dir ./run") is None
+    expand("--ref-load base --load old --save old --ckpt-step 3 --output-dir ./run")
     assert last("--ckpt-step") == "3" and initial_load() is None
 
 
 def test_a_save_from_the_custom_config_is_refused():
     with pytest.raises(ConfigError, match="cannot replace the `save` in --custom-config-path, which is x"):
         check_save(Namespace(run_dir="run", scratch_dir=None, save="x"))
+
+
+@pytest.mark.parametrize(
+    ("flag", "content"),
+    [
+        ("--custom-config-path", {"lr": 1}),
+        ("--megatron-config-path", {"megatron": [{"role": "actor", "overrides": {"lr": 1}}]}),
+    ],
+)
+def test_a_file_of_the_script_does_not_replace_an_option_before_its_name(expand, monkeypatch, flag, content):
+    Path("file.yaml").write_text(yaml.safe_dump(content))
+    expand(f"{flag} file.yaml --lr 2")
+    monkeypatch.setattr(run_dir, "typed_words", ["--lr", "2"])
+    with pytest.raises(ConfigError, match="--lr 2 would be replaced by `lr` in file.yaml"):
+        expand(f"{flag} file.yaml", diff="--run-dir run --lr 2")
+
+
+def test_only_the_options_beside_the_run_dir_are_the_users(expand):
+    expand("--run-dir run --hf-checkpoint hf --rotary-base 1 --rotary-base 2", diff="")
+    with pytest.raises(ConfigError, match="--hf-checkpoint mine stands beside --run-dir"):
+        expand("--run-dir run --hf-checkpoint mine --num-layers 1 --hf-checkpoint hf", diff="")
+
+
+@pytest.mark.parametrize(("run", "save", "interval"), [("run", "new", None), (None, "old", None), (None, "new", 1)])
+def test_a_launch_without_a_trainer_writes_no_position_beside_checkpoints(expand, run, save, interval):
+    args = Namespace(debug_rollout_only=True, run_dir=run, save=save, save_interval=1, scratch_dir=None)
+    save_nothing_without_trainer(args)
+    assert args.save_interval == interval
 
 
 @pytest.mark.parametrize(("load", "kept"), [("old", None), ("sft", "sft")])
@@ -140,7 +174,9 @@ def test_a_critic_does_not_save_or_resume_where_the_script_says(expand, load, ke
 
 
 @pytest.mark.parametrize(
-    ("added", "kept"), [("", None), ("--save run/checkpoints", "critic"), ("--load other", None)], ids=repr
+    ("added", "kept"),
+    [("--load=", None), ("--load old", "critic"), ("--save run/checkpoints", "critic"), ("--load other", None)],
+    ids=repr,
 )
 def test_the_scripts_trained_critic_stays_with_its_actor(expand, added, kept):
     for name in ("critic", "other"):
@@ -211,17 +247,17 @@ def test_the_plan_of_a_resume_changes_no_file(tmp_path):
     before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
     args = script.parse()
     vars(args).update(num_trainer_cells=1, scratch_dir=None, lean_steps=False, true_on_policy=False)
-    plan = Plan("slime 1", Path("old/iter_0000007"), "it is so", "it is so", "it is so")
-    plan.loads(resume.preview_start(args))
+    plan = Plan("slime 1", Command(), "it is so", "it is so", "it is so")
+    plan.loads(args, resume.preview_start(args))
     lines = plan.describe(args).replace(str(tmp_path), "").splitlines()
     rows = {title.strip(): text.strip() for title, _, text in (line.partition(":") for line in lines[1:])}
-    assert len(lines) == 13, "the longest plan also has changed options and the metrics of lean steps"
+    assert len(lines) == 12, "the longest plan also has changed options, the next rate and the metrics of lean steps"
     assert rows["Run"] == "/output, which resumes" and rows["Trains"] == "rollouts 4 to 9"
     assert (
         rows["Loads"] == "the checkpoint /save/iter_0000003; for the critic, the checkpoint /save_critic/iter_0000003"
     )
     assert rows["Saves"] == "to /save and /save_critic: every 2 rollouts, after the last rollout, at a stop or an error"
-    assert rows["Does not load"].endswith("add --save /save") and rows["Lean steps"] == "off, because it is so"
+    assert rows["Lean steps"] == "off, because it is so"
     assert before == {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
 
 
@@ -255,13 +291,13 @@ def measured_run(tmp_path, **options):
 
 
 @pytest.mark.parametrize("use_critic", [False, True])
-def test_a_user_can_return_to_the_point_of_a_resume_until_the_script_saves(tmp_path, use_critic):
+def test_a_user_can_branch_from_the_point_of_a_resume_until_the_script_saves(tmp_path, use_critic):
     script = measured_run(tmp_path, use_critic=use_critic)
     script.run_in_cells(1)
     script.run_in_cells(1)
     assert rollouts_in(tmp_path / "save") == [0, 1]
-    script.run_in_cells(5, "--ckpt-step 0")
-    assert rollouts_in(tmp_path / "save") == [5] and script.trainers["actor"].loaded == 0
+    script.run_in_cells(4)
+    assert rollouts_in(tmp_path / "save") == [5]
 
 
 def test_weights_that_are_not_finite_replace_no_checkpoint(tmp_path, monkeypatch):

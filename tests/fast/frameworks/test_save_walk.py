@@ -1,8 +1,9 @@
 """A randomized stateful test of saves and resumes, beside a twin that runs the framework alone.
 
-It draws kills, failed writes, rollbacks that may be undone, changed options, new, copied and restored directories, edited
-tracker files, removed, archived and unmounted checkpoints, reused output directories, second stages from rollout 0, launches
-without cells, custom data sources and LoRA. Set SAVE_WALK_SEEDS=FIRST:END for other seeds in the slow test.
+It draws kills, failed writes, rollbacks as of release 0.7.0 that may be undone, changed options, new, copied and restored
+directories, edited tracker files, removed, archived and unmounted checkpoints, reused output directories, second stages from
+rollout 0, launches without cells, custom data sources and LoRA.
+Set SAVE_WALK_SEEDS=FIRST:END for other seeds in the slow test.
 """
 
 import os
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from checked_script import CheckedScript
-from saving_runs import rollouts_in, weights_file, weights_in
+from saving_runs import going_back_in_place, rollouts_in, weights_file, weights_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import read_events
@@ -41,6 +42,7 @@ class Walk(CheckedScript):
         )
         self.requested = {rollout for rollout in range(100) if self.rng.random() < 0.1}
 
+    @going_back_in_place()
     def roll_back(self):
         """The user names the checkpoint's directory in --load. The job may be interrupted, or requeued before it saves.
 
@@ -143,17 +145,9 @@ class Walk(CheckedScript):
         self.counts["unmounted checkpoints"] += 1
 
     def hide_after(self, rollout):
-        """The run must go on after `rollout`, if that is its own checkpoint and only --save has its later ones.
-
-        A copy that lacks the latest checkpoint counts as an older backup, and may be refused.
-        """
-        save, newest = self.options["save"], max(self.points, default=None)
-        is_original = self.record.saved_in.get(newest) == save and self.has_point(save, newest) and not self.hidden
+        """The run is refused if it had a later checkpoint than `rollout`, and may be for any other."""
         self.hidden = {point for point in self.points if rollout is None or point > rollout}
-        others = {*self.record.saves, self.options["load"]} - {save}
-        has_copies = any(self.has_point(other, point) for other in others for point in self.hidden)
-        is_own = rollout in self.points and self.has_point(save, rollout)
-        self.is_disturbed |= has_copies or not (is_own and is_original)
+        self.is_disturbed = True
 
     def archive_checkpoint(self):
         """The user moves the script's latest checkpoint to other storage, and leaves a symbolic link."""
@@ -302,6 +296,7 @@ def test_the_files_of_the_framework_alone_stay_and_every_resume_finds_the_newest
         "failed writes",
         "adopted",
         "deletions",
+        "moved aside",
         "refusals",
         "recovery saves",
         "compared files",

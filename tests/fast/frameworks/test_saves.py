@@ -10,6 +10,7 @@ import torch
 from fake_framework import SLIME, faked, table
 from train_groups import PATIENT, group_of
 
+from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.supervision import save_watch
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.events.log import read_events
@@ -17,7 +18,7 @@ from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints import record
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
-from trainer_hooks.frameworks.rank import hooks
+from trainer_hooks.frameworks.rank import hooks, moved_reference
 from trainer_hooks.frameworks.targets import Target
 
 
@@ -84,3 +85,12 @@ def test_a_stage_with_other_layers_of_the_same_shapes_has_another_record_of_its_
     record._verify_optimizer(SimpleNamespace(load="saved"), state, list(moments), [8, 9])
     with pytest.raises(record.CheckpointDamaged):
         record._verify_optimizer(SimpleNamespace(load="saved"), state, list(moments), [6, 7])
+
+
+def test_an_updated_reference_model_of_another_layout_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(moved_reference, "weights_part", lambda chunks: (1, 2))
+    args = SimpleNamespace(load=str(tmp_path), ref_update_interval=2)
+    assert moved_reference.saved_reference(args, 2, [], {}) == {}, "the framework alone has saved none"
+    (tmp_path / "iter_0000002/reference").mkdir(parents=True)
+    with pytest.raises(CheckpointDamaged, match="for another model parallelism"):
+        moved_reference.saved_reference(args, 2, [], {})

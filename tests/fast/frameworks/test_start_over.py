@@ -12,11 +12,10 @@ from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.cells.quorum import NoCellCanGoOn, NoLiveCells
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.restart import relaunch
 from trainer_hooks.frameworks.restart.losses import StartFailed
-from trainer_hooks.frameworks.restart_state import RestartState
 
 LOSS = NoLiveCells("no cell is left")
 
@@ -114,7 +113,7 @@ def test_a_run_whose_storage_is_unmounted_never_starts_over(tmp_path, moment):
 
 @pytest.mark.parametrize("moment", ["before the failure", "in the restart"])
 @pytest.mark.parametrize("change", ["the tracker file is set back", "the checkpoint is removed"])
-def test_only_a_users_launch_rolls_a_run_back(tmp_path, change, moment):
+def test_no_restart_rolls_a_run_back(tmp_path, change, moment):
     script = unsaved_script(tmp_path, save_interval=4)
     script.run_in_cells(5)
     fail_after(script, 0)
@@ -125,33 +124,22 @@ def test_only_a_users_launch_rolls_a_run_back(tmp_path, change, moment):
         shutil.rmtree(path_of(tmp_path / "save", 7))
     else:
         track(f"{tmp_path}/save", 3)
-    if moment == "before the failure":
-        relaunch.restart(script.parse(), LOSS)
-    with pytest.raises(ConfigError, match="does not restart by itself. It has saved .*iter_0000007"):
-        script.run_in_cells(5)
-    RestartState().make_current()
-    script.run_in_cells(0)
-    assert script.trainers["actor"].loaded == 3
+    with pytest.raises((ConfigError, SystemExit), match="The run has saved .*iter_0000007, but cannot find it"):
+        relaunch.restart(script.parse(), LOSS) if moment == "before the failure" else script.run_in_cells(5)
 
 
-@pytest.mark.parametrize("option", ["", "--ckpt-step 3"], ids=["the tracker file", "--ckpt-step"])
-def test_a_users_rollback_holds_through_failed_starts_but_not_a_further_one(tmp_path, option):
-    script = unsaved_script(tmp_path, save_interval=4)
-    script.run_in_cells(13)
-    if not option:
-        track(f"{tmp_path}/save", 7)
+def test_passing_over_a_removed_checkpoint_holds_through_failed_starts_and_does_not_repeat_itself(tmp_path):
+    script, option = unsaved_script(tmp_path, save_interval=4), "--ckpt-step 3"
+    script.run_in_cells(9)
+    shutil.rmtree(path_of(tmp_path / "save", 7))
     for _ in range(3):
         prepare_resume(script.parse(option))
         relaunch.restart(script.parse(option), StartFailed("it did not come up"))
-    with pytest.raises(SystemExit, match="the limit of --max-run-restarts"):
-        relaunch.restart(script.parse(option), StartFailed("it did not come up"))
-    latest = tracked(f"{tmp_path}/save")
-    track(f"{tmp_path}/save", 3)
-    with pytest.raises(ConfigError, match="does not restart by itself"):
+    script.run_in_cells(4, option)
+    assert script.trainers["actor"].loaded == 3
+    shutil.rmtree(path_of(tmp_path / "save", 7))
+    with pytest.raises(ConfigError, match="but cannot find it"):
         prepare_resume(script.parse(option))
-    track(f"{tmp_path}/save", latest)
-    script.run_in_cells(0, option)
-    assert script.trainers["actor"].loaded == (3 if option else 7)
 
 
 def test_a_refusal_offers_no_rollback_with_the_option_that_began_the_run(tmp_path):
@@ -159,7 +147,7 @@ def test_a_refusal_offers_no_rollback_with_the_option_that_began_the_run(tmp_pat
     script = unsaved_script(tmp_path / "new", save_interval=4, load=f"{tmp_path}/old/save")
     script.run_in_cells(5, "--ckpt-step 3")
     shutil.rmtree(path_of(tmp_path / "new/save", 7))
-    with pytest.raises(ConfigError, match="only a new run can go on. To continue from a checkpoint") as refusal:
+    with pytest.raises(ConfigError, match="but cannot find it.* To continue from a checkpoint") as refusal:
         script.run_in_cells(1, "--ckpt-step 3")
     assert "add --ckpt-step" not in str(refusal.value)
 

@@ -256,6 +256,23 @@ def test_a_rollout_is_published_once_with_the_losses_of_all_roles(tmp_path):
     assert json.loads((tmp_path / "metrics.jsonl").read_text()) == row
 
 
+def test_the_age_of_the_last_checkpoint_is_that_of_the_role_which_is_behind(tmp_path, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr("trainer_hooks.frameworks.driver.tracking.time", clock)
+    now = 100
+    with EventLog(tmp_path / "events.jsonl") as log:
+        tracker = RunTracker(log)
+        for rollout, saved in enumerate(("critic", "actor", None, None)):
+            now += 10
+            log.append("accepted", rollout_id=rollout, samples=[], roles=["actor", "critic"])
+            for role in ("critic", "actor"):
+                tracker.report(group_of(role, []), rollout)
+            if saved:
+                log.append("checkpoint", checkpoint=f"iter_000000{rollout}", steps={saved: [rollout, 0]}, version=0)
+    rows = map(json.loads, (tmp_path / "metrics.jsonl").read_text().splitlines())
+    assert [row["perf/checkpoint_age"] for row in rows] == [10, 20, 20, 30]
+
+
 def test_a_disk_that_is_full_for_one_rollout_loses_no_row(tmp_path):
     path, limits = tmp_path / "metrics.jsonl", resource.getrlimit(resource.RLIMIT_FSIZE)
     with EventLog(tmp_path / "events.jsonl") as log:

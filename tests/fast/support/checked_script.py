@@ -124,8 +124,9 @@ class CheckedScript(Script):
         #: The rollouts whose numbers were free for a recovery save, the saves that have begun, and the last trained rollout.
         self.free, self.begun, self.trained = set(), set(), None
         for directory in self.directories().values():
+            self.counts["moved aside"] += self.twin.follow_moves(directory)
             # The framework alone cannot resume beside a role that is ahead, or from a removed checkpoint, without this edit.
-            if self.wanted is None and tracked(directory) != self.tracked_before[directory]:
+            if tracked(directory) != self.tracked_before[directory]:
                 self.twin.follow_tracker(directory)
         if self.in_cells:
             self.check_choice(first - 1)
@@ -272,7 +273,8 @@ class CheckedScript(Script):
             assert self.is_disturbed or not is_reachable, "a run whose checkpoint is the latest was refused"
             assert self.files() == before, "a refused launch has changed files"
             self.counts["refusals"] += 1
-            self.new_run(self.options["save"], self.rng.choice((self.options["save"], self.new_directory())))
+            saves = [self.new_directory(), *[self.options["save"]] * (self.record.origin is not None)]
+            self.new_run(self.options["save"], self.rng.choice(saves))
         if not self.has_loaded:
             saved = {path: state for path, state in before.items() if not path.endswith((".jsonl", HEARTBEAT_FILE))}
             assert saved.items() <= self.files().items(), "a launch has changed --save before it had loaded"

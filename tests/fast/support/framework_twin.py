@@ -62,6 +62,18 @@ class Twin:
         self.of(directory).mkdir(parents=True, exist_ok=True)
         (self.of(directory) / TRACKER).write_text(str(rollout or 0))
 
+    def follow_moves(self, directory):
+        """Forget the checkpoints that a resume has moved aside, if they are unchanged. Return their number."""
+        count = 0
+        for aside in Path(directory).glob("abandoned-*"):
+            for rollout in rollouts_in(aside):
+                file, moved = path_of(self.of(directory), rollout) / "weights", weights_file(aside, rollout)
+                is_gone = not path_of(directory, rollout).exists()
+                if is_gone and file.exists() and moved and file.read_bytes() == moved.read_bytes():
+                    (file.parent.unlink if file.parent.is_symlink() else file.unlink)()
+                    count += 1
+        return count
+
     def has_same(self, directory, rollout):
         file = path_of(self.of(directory), rollout) / "weights"
         return file.exists() and file.read_bytes() == weights_file(directory, rollout).read_bytes()

@@ -19,7 +19,7 @@ from megatron_retention import finish_save
 
 from trainer_hooks import run_base
 from trainer_hooks.cells.quorum import Step
-from trainer_hooks.frameworks.checkpoints import adapters, resume
+from trainer_hooks.frameworks.checkpoints import adapters, destinations, resume, retention
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file, track, tracked
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
@@ -365,6 +365,22 @@ def _without_cluster():
         mock.patch.dict(cell_group.live_groups, clear=True),
     ):
         yield
+
+
+@contextlib.contextmanager
+def going_back_in_place():
+    """Let launches go back past complete checkpoints and leave them where they are, as releases up to 0.7.0 did."""
+    with (
+        mock.patch.object(resume, "_is_sound", lambda *_: False),
+        mock.patch.object(destinations, "complete_after", lambda *_: []),
+        mock.patch.object(retention.Pruner, "set_aside_after", lambda *_: False),
+    ):
+        yield
+
+
+def abandoned(directory):
+    """Return the weights of the checkpoints that resumes have moved aside, by rollout."""
+    return {n: weights_in(aside, n) for aside in Path(directory).glob("abandoned-*") for n in rollouts_in(aside)}
 
 
 def leftovers(root, rollouts, saves_after=is_periodic, **options):

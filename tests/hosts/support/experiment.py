@@ -74,8 +74,10 @@ class Experiment:
 
     @contextlib.contextmanager
     def launched(self, more, status=0, diff=None):
-        """Run the script with the README's diff or another, and wait for it to end with `status` after the block."""
-        command = [*self._command, *(diff or f"--run-dir {self.run}").split(), *more.split()]
+        """Run the script with the README's diff or one at its end, and wait for it to end with `status` after the block."""
+        command = [*self._command[:3], "--run-dir", self.run, *more.split(), *self._command[3:]]
+        if diff:
+            command = [*self._command, *diff.split(), *more.split()]
         with self.log.open("w") as output:
             self.driver = subprocess.Popen(command, env=self._environment, stdout=output, stderr=output)
         try:

@@ -20,7 +20,7 @@ from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.events.formats import ADAPTER_STATE_FORMAT, check_format
 from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings, describe_optimizer
+from trainer_hooks.frameworks.settings import Settings
 
 #: PEFT ignores an adapter's tensors unless their names begin with this.
 PEFT_PREFIX = "base_model.model."
@@ -37,7 +37,8 @@ class Manifest(TypedDict):
         digests: The digest of each rank's state file.
         adapter: The digest of one of Miles' files, which changes if Miles alone overwrites the checkpoint.
         model: The base model's settings, as in `same_model.py`. Releases up to 0.6.0 lack them.
-        optimizer: The options that a resume compares with its own. Releases up to 0.6.0 lack them.
+        options: The options that a resume compares with its own. Releases up to 0.7.0 lack them.
+        optimizer: The part of them that 0.7.0 has recorded.
     """
 
     format: int
@@ -46,6 +47,7 @@ class Manifest(TypedDict):
     digests: list[str]
     adapter: str
     model: NotRequired[dict[str, Any]]
+    options: NotRequired[dict[str, Any]]
     optimizer: NotRequired[dict[str, Any]]
 
 
@@ -91,7 +93,7 @@ def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str]) ->
         digests=list(digests),
         adapter=_adapter_digest(checkpoint),
         model=Settings(args).model or {},
-        optimizer=describe_optimizer(args),
+        options=dict(Settings(args).parsed_options.get("actor", {})),
     )
     write_atomically(checkpoint / ADAPTER_MARK, json.dumps(manifest, indent=1))
 

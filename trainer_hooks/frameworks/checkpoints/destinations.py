@@ -1,7 +1,7 @@
 """Decide where a launch may write: only over its own checkpoints and exports. Only `lock_saves` changes a file.
 
 A role may save in a directory that has no complete checkpoint, that it loads from, or whose checkpoints its event log
-knows. An export may replace one that the same run has written.
+knows, but a new run may not begin before the last of them. An export may replace one that the same run has written.
 """
 
 from __future__ import annotations
@@ -17,26 +17,28 @@ from typing import IO
 from megatron_rollout.config.flags import ConfigError, raise_if
 from megatron_rollout.runtime.directories import lock
 from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, path_of, tracked
+from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
-from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.refusals import new_directories
-from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import roles_in
 
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}")
 #: The locks that this process holds until it ends or restarts, by directory.
 _locks: dict[Path, IO[bytes]] = {}
 
 
-def check_destinations(roles: Mapping[str, Namespace], history: History, first_rollout: int) -> None:
+def check_destinations(
+    roles: Mapping[str, Namespace], history: History, first_rollout: int, *, exports_at_once: bool
+) -> None:
     """Raise ConfigError if a launch that begins with `first_rollout` could write over another run's files.
 
     Args:
         roles: The options of each role, before a resume has changed what it loads.
         history: The run's event log, which is empty for a new run and without cells.
+        exports_at_once: Whether the launch may export the checkpoint that it loads.
     """
     actor = roles["actor"]
     if view(actor).scratch_dir:  # Its directory is marked as one that later runs overwrite.
@@ -44,16 +46,47 @@ def check_destinations(roles: Mapping[str, Namespace], history: History, first_r
     problems = [
         _explain_checkpoints(role, args, actor)
         for role, args in roles.items()
-        if _saves(args) and _has_checkpoint(args) and not _owns_checkpoints(args, actor, history)
+        if _saves(args) and _has_checkpoint(args) and not _owns_checkpoints(args, history)
     ]
-    if _saves(actor) and view(actor).save_hf and not view(actor).debug_rollout_only:
-        export = next(_exports_from(actor.save_hf, first_rollout), None)
-        if export is not None and not _owns_exports(actor):
-            problems.append(
-                f"--save-hf {actor.save_hf} would replace the model in {export}, which this run has not exported. Pass "
-                "a new --save-hf, or delete that model."
-            )
     raise_if(problems)
+    if not _saves(actor):
+        return
+    if not history.trained_by and (later := complete_after(roles, first_rollout - 1)):  # A resume has its own check.
+        raise ConfigError([_explain_later(actor, first_rollout, later[-1])])
+    for rollout, export in _exports_from(view(actor).save_hf or "", first_rollout - exports_at_once):
+        if not _owns_export(actor, rollout):
+            problem = f"--save-hf {actor.save_hf} would replace the model in {export}, which this run has not exported"
+            raise ConfigError([f"{problem}. Pass a new --save-hf, or delete that model."])
+
+
+def complete_after(roles: Mapping[str, Namespace], rollout: int) -> list[int]:
+    """Return the later rollouts than `rollout` of which the --save of each role has a complete checkpoint, of any run."""
+    found = {role: _complete_in(view(args).save or "") for role, args in roles.items()}
+    later = sorted(number for number in set().union(*found.values()) if number > rollout)
+    return [n for n in later if all(n in found.get(role, ()) for role in roles_in(next(iter(roles.values())), n))]
+
+
+def _complete_in(directory: str) -> set[int]:
+    """Only the tracker file shows that a checkpoint of FSDP or of the legacy format is complete."""
+    marked = {rollout for rollout in finish_times(directory) if directories.is_complete(directory, rollout)}
+    latest = directories.latest_in(directory)
+    return {
+        rollout for rollout in {*marked, latest} if rollout is not None and not directories.is_torn(directory, rollout)
+    }
+
+
+def has_export(folder: str) -> bool:
+    """Return whether a folder holds the weights of a Hugging Face model."""
+    return any(file for name in ("*.safetensors", "*.bin") for file in Path(folder).glob(name))
+
+
+def _explain_later(actor: Namespace, first_rollout: int, later: int) -> str:
+    """Return that a run which begins with `first_rollout` would overwrite or hide the checkpoint of `later`."""
+    return (
+        f"The run would begin with rollout {first_rollout}, but --save {actor.save} has a complete checkpoint of rollout "
+        f"{later}, and no launch goes back in place. To begin a branch, pass {new_directories(actor)}. To continue, leave "
+        f"out --ckpt-step, --finetune and --start-rollout-id, and let {directories.tracker_of(actor.save)} hold {later}."
+    )
 
 
 def lock_saves(roles: Mapping[str, Namespace]) -> None:
@@ -74,15 +107,13 @@ def _saves(args: Namespace) -> bool:
     """Return whether a role may write to its --save. Cells also save without an interval, before a restart."""
     options = view(args)
     has_occasion = any(options[name] for name in ("save_interval", "save_trigger_sentinel", "num_trainer_cells"))
-    return bool(options.save and has_occasion and options.num_rollout != 0)
+    return bool(options.save and has_occasion and options.num_rollout != 0 and not options.debug_rollout_only)
 
 
 def _has_checkpoint(args: Namespace) -> bool:
     """Return whether a role's --save has a complete checkpoint of any run, or a converted model that a save would hide."""
-    directory, latest = view(args).save, tracked(view(args).save)
-    if latest is not None and path_of(directory, latest).is_dir() and not directories.is_torn(directory, latest):
-        return True  # Only the tracker file shows that a checkpoint of FSDP or of the legacy format is complete.
-    if any(directories.is_complete(directory, rollout) for rollout in finish_times(directory)):
+    directory = view(args).save
+    if _complete_in(directory):
         return True
     if any(Path(directory).glob("iter_*/adapter/adapter_megatron_*.pt")):
         # That is all that Miles alone saves for LoRA. For cells, it is the beginning of a save.
@@ -90,22 +121,13 @@ def _has_checkpoint(args: Namespace) -> bool:
     return Path(directory, "release").is_dir()
 
 
-def _owns_checkpoints(args: Namespace, actor: Namespace, history: History) -> bool:
-    """Return whether a role may replace the checkpoints in its --save."""
+def _owns_checkpoints(args: Namespace, history: History) -> bool:
+    """Return whether a role may continue the checkpoints in its --save."""
     options = view(args)
     adapter = options.lora_adapter_path
     if adapter and Path(adapter).resolve().is_relative_to(Path(options.save).resolve()):
         return True
-    if is_same_directory(options.load, options.save) or history.knows(options.save):
-        return True
-    # A requeued `--load X --save X` starts over if it ended before the actor's first tracker file was written.
-    is_in_place = any(is_same_directory(load, actor.save) for load in given_directories("--load")[-1:])
-    if not is_in_place or tracked(actor.save) is not None:
-        return False
-    rollouts = finish_times(options.save)
-    if is_same_directory(options.save, critic_directory(actor.save)):
-        return all(rollout < options.num_critic_only_steps for rollout in rollouts)
-    return args is actor and len(rollouts) == 1
+    return is_same_directory(options.load, options.save) or history.knows(options.save)
 
 
 def _explain_checkpoints(role: str, args: Namespace, actor: Namespace) -> str:
@@ -124,35 +146,35 @@ def _explain_checkpoints(role: str, args: Namespace, actor: Namespace) -> str:
     )
 
 
-def _exports_from(template: str, first_rollout: int) -> Iterator[str]:
-    """Yield each folder with weights that the --save-hf `template` names for `first_rollout` or a later rollout."""
+def _exports_from(template: str, first_rollout: int) -> Iterator[tuple[int | None, str]]:
+    """Yield each export that the --save-hf `template` names for `first_rollout` or later, with its rollout if it has one."""
     parts = _PLACEHOLDER.split(template)
     numbered = re.compile(r" *(\d+)".join(map(re.escape, parts)))
-    for folder in sorted(glob.glob("*".join(map(glob.escape, parts)))):
-        match = numbered.fullmatch(folder)
-        is_reached = len(parts) == 1 or (match is not None and int(match[1]) >= first_rollout)
-        if is_reached and any(file for name in ("*.safetensors", "*.bin") for file in Path(folder).glob(name)):
-            yield folder
+    for folder in filter(has_export, sorted(glob.glob("*".join(map(glob.escape, parts))))):
+        if len(parts) == 1:
+            yield None, folder
+        elif (match := numbered.fullmatch(folder)) and int(match[1]) >= first_rollout:
+            yield int(match[1]), folder
 
 
-def _owns_exports(actor: Namespace) -> bool:
-    """Return whether an earlier launch of this run had the same --save-hf, by its log or its checkpoints' options.
+def _owns_export(actor: Namespace, rollout: int | None) -> bool:
+    """Return whether this run has saved `rollout`, or for None any, with the same --save-hf.
 
-    If the run has been moved, its exports must have moved with its checkpoints.
+    Its log or its checkpoints' options say so. If the run has been moved, its exports must have moved with its checkpoints.
     """
     log = _all_launches(actor)
-    launches = list(log.exports)
+    saves = list(log.exports)
     for directory in {actor.save, *log.save_directories["actor"]}:
         for folder in Path(directory).glob("iter_" + "[0-9]" * 7):
-            if (options := saved_options(directory, int(folder.name.removeprefix("iter_")))) is not None:
-                launches.append((vars(options).get("save", ""), vars(options).get("save_hf", "")))
-    if not launches:  # FSDP's checkpoints and adapters hold no options, and earlier releases logged no exports.
-        return _has_checkpoint(actor)
+            if (options := saved_options(directory, number := int(folder.name.removeprefix("iter_")))) is not None:
+                saves.append((number, vars(options).get("save", ""), vars(options).get("save_hf", "")))
+    if not saves:  # FSDP's checkpoints and adapters hold no options.
+        return rollout is None and _has_checkpoint(actor)
     relative = os.path.relpath(actor.save_hf, actor.save) if _has_checkpoint(actor) else None
     return any(
         is_same_directory(template, actor.save_hf) or os.path.relpath(template, save) == relative
-        for save, template in launches
-        if save and template
+        for number, save, template in saves
+        if save and template and rollout in (None, number)
     )
 
 

@@ -19,6 +19,8 @@ from trainer_hooks.frameworks.adapter import adapter
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.
 TRACKER = "latest_checkpointed_iteration.txt"
+#: Names the script's last complete checkpoint, whereas the tracker file may name a recovery checkpoint.
+SCRIPT_TRACKER = "latest_script_iteration.txt"
 #: megatron-core 0.21 loads the checkpoint that this file names, and reads the tracker file only if this one is missing.
 _TRAIN_STATE = "latest_train_state.pt"
 #: The last file of a distributed checkpoint.
@@ -139,7 +141,7 @@ def track(directory: str, rollout: int) -> None:
 
 
 def untrack(directory: str) -> None:
-    """Remove the tracker file, because `directory` is about to lose its only checkpoint."""
+    """Remove the tracker file, because the only checkpoint in `directory` is of no use without the other role's."""
     Path(directory, _TRAIN_STATE).unlink(missing_ok=True)
     tracker_of(directory).unlink(missing_ok=True)
 

@@ -35,7 +35,12 @@ def identity_of(directory: str, rollout: int) -> str | None:
 
 def saved_options(directory: str, rollout: int) -> Namespace | None:
     """Return the options with which Megatron wrote a checkpoint, or None if it has none that can be read."""
-    return (_read(_common_state, path_of(directory, rollout)) or {}).get("args")
+    return common_state(directory, rollout).get("args")
+
+
+def common_state(directory: str, rollout: int) -> dict[str, Any]:
+    """Return the part of a checkpoint that is not sharded, or {} if it has none that can be read."""
+    return _read(_common_state, path_of(directory, rollout)) or {}
 
 
 def _read[T](reader: Callable[[Path], T], path: Path) -> T | None:
@@ -61,12 +66,12 @@ def loaded_rollout(args: Namespace) -> int | None:
 
 
 def resumed_rollout(args: Namespace, directory: str | None) -> int | None:
-    """Return the rollout whose checkpoint in `directory` this launch resumes from, or None.
+    """Return the rollout whose checkpoint in `directory` this launch resumes or branches from, or None.
 
     The tracker file cannot tell, because it names that checkpoint only after the load.
     """
-    chosen = Settings(args).resumes_from
-    return chosen[1] if chosen is not None and is_same_directory(chosen[0], directory) else None
+    chosen = filter(None, (Settings(args).resumes_from, *Settings(args).branch.values()))
+    return next((rollout for path, rollout in chosen if is_same_directory(path, directory)), None)
 
 
 def _common_state(path: Path) -> dict[str, Any]:

@@ -29,7 +29,8 @@ class LogReplay:
         excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
         known_saves: The rollout and the driver of each save that was begun, and of each rollout that was rolled back.
         save_directories: By role, the --save of each launch. Releases up to 1898d3d did not log it.
-        exports: The actor's --save and --save-hf in each launch that had both. Releases up to 0.6.0 did not log that.
+        exports: The rollout, the --save and the --save-hf of each of the script's saves of the actor that began. Releases up
+            to 0.6.0 did not log them.
         completed: By role, the rollout and the directory of each logged checkpoint that was not rolled back or deleted.
         trained_by: The identity of the driver that has trained each rollout.
         trained_with: The `options_digest` of each launch that has committed a step. Releases up to 50edc53b have None.
@@ -50,7 +51,7 @@ class LogReplay:
         self.excluded_gpus.update(excluded_gpus)
         self.known_saves: set[tuple[int, str]] = set()
         self.save_directories: dict[str, list[str]] = defaultdict(list)
-        self.exports: list[tuple[str, str]] = []
+        self.exports: list[tuple[int, str, str]] = []
         self.completed: dict[str, list[tuple[int, str]]] = defaultdict(list)
         self.trained_by: dict[int, str] = {}
         self.trained_with: set[str | None] = set()
@@ -59,6 +60,7 @@ class LogReplay:
         self._unsaved_roles: dict[int, set[str]] = defaultdict(set)  # By rollout.
         self._position_directories: dict[str, str | None] = {}  # By driver.
         self._load_options: dict[tuple[str, str], Mapping[str, Any] | None] = {}  # By driver and role.
+        self._exports_to: dict[str, tuple[str, str]] = defaultdict(lambda: ("", ""))  # By role.
         self._driver = ""
         self._options: str | None = None
         for event in events:
@@ -76,12 +78,11 @@ class LogReplay:
         self._driver = event["saves_as"]
         self._options = event.get("options")
         self.drivers.add(self._driver)
+        self._exports_to[role] = event.get("save", ""), event.get("exports", "")
         self._load_options[self._driver, role] = event.get("load_options")
         self._position_directories[self._driver] = event.get("positions")
         if directory := event.get("save"):
             self.save_directories[role].append(directory)
-            if role == "actor" and event.get("exports"):
-                self.exports.append((directory, event["exports"]))
         if not self.accepted:
             self.origins[role] = event["rollout_id"], event["identity"]
 
@@ -100,6 +101,8 @@ class LogReplay:
 
     def _on_checkpoint_began(self, event: Event) -> None:
         self.known_saves.add((event["rollout_id"], self._driver))
+        if event.get("kept") != "until_next":
+            self.exports.append((event["rollout_id"], *self._exports_to["actor"]))
 
     def _on_checkpoint(self, event: Event) -> None:
         is_written = event.get("seconds") is not None  # A resume also logs the checkpoint that it has loaded.
@@ -138,17 +141,6 @@ class LogReplay:
     def covered(self) -> set[int]:
         """The rollouts whose steps are all in the log. On a full disk, the log may have ended before a checkpoint."""
         return {rollout for rollout in self.trained if self._uncommitted[rollout] <= 0}
-
-    @property
-    def checkpoint_steps(self) -> set[int]:
-        """The --ckpt-step of each launch that had one."""
-        return {options["ckpt_step"] for options in self._load_options.values() if options and "ckpt_step" in options}
-
-    @property
-    def spent_checkpoint_steps(self) -> set[int | None]:
-        """The values of --ckpt-step that cannot roll the run back, because they are not new. See `load_options.py`."""
-        launches = (self.load_options_behind("actor", rollout) for rollout in (-1, max(self.accepted, default=-1)))
-        return {options.get("ckpt_step") for options in filter(None, launches)}
 
     def last_step(self, role: str, before_rollout: int) -> Position | None:
         """Return the role's last committed step before a rollout, if any."""

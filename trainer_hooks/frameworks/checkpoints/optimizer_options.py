@@ -1,4 +1,4 @@
-"""Make a resume take the optimizer's options and the run's length from its command, and tell what that changes.
+"""Make a resume take the optimizer's options and the run's length from its command.
 
 Megatron restores them as if they were state. Its scheduler then rejects a new value, or its parameter groups keep the old.
 """
@@ -7,18 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
-from megatron_rollout.model.config_summary import changed_settings
 from megatron_rollout.patches import patched
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of
-from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import describe_optimizer
 
 #: The entries of a parameter group that come from options. The scheduler derives `lr` and `weight_decay` from them.
 _SETTINGS = ("max_lr", "min_lr", "start_wd", "end_wd", "betas", "eps", "momentum", "momentum_beta")
@@ -59,24 +51,3 @@ def _matching_groups_without_settings(optimizer: Any) -> Iterator[None]:
                 reason = "A resume may change the learning rate, so it cannot identify a parameter group."
                 patches.enter_context(patched(module, "param_group_identifier_keys", keys, reason=reason))
         yield
-
-
-def changed_options(roles: Mapping[str, Namespace]) -> str:
-    """Describe the options in which the roles differ from the checkpoints that they load, or return ""."""
-    changes: list[str] = []
-    for role, args in roles.items():
-        if (rollout := loaded_rollout(args)) is None or (role == "critic" and adapter().has_critic_options):
-            continue
-        of_role = changed_settings(_saved_options(view(args).load, rollout), describe_optimizer(args))
-        changes += [f"the critic's {text}" if role == "critic" else text for text in of_role if text not in changes]
-    if changes and view(roles["actor"]).use_checkpoint_opt_param_scheduler:
-        changes[-1] += ", but --use-checkpoint-opt_param-scheduler keeps the checkpoint's schedule and constants"
-    return ", ".join(changes)
-
-
-def _saved_options(directory: str, rollout: int) -> Mapping[str, Any]:
-    if holds_adapter(directory, rollout):
-        with contextlib.suppress(OSError, ValueError):  # The adapter explains a damaged manifest.
-            return adapters.read_manifest(path_of(directory, rollout)).get("optimizer", {})
-    options = saved_options(directory, rollout)
-    return {} if options is None else describe_optimizer(options)

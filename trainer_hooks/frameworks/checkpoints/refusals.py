@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from argparse import Namespace
 from collections.abc import Sequence
 
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, latest_in
+from trainer_hooks.frameworks.checkpoints.directories import (
+    finish_times,
+    holds_checkpoints,
+    is_complete,
+    latest_in,
+    path_of,
+    tracker_of,
+)
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.option_view import view
@@ -21,19 +30,39 @@ def new_directories(args: Namespace, *, of_log: bool = True) -> str:
 def choices(args: Namespace, *directories: str | None) -> str:
     """Return the remedy for a "cannot be resumed" error: continue in a new run, or start over.
 
-    It offers the first of `directories` that has checkpoints as --load. Neither choice writes there.
+    It offers the first of `directories` that has checkpoints. Neither choice writes there.
     """
     load, new = next(filter(holds_checkpoints, directories), "DIRECTORY"), new_directories(args)
+    how = f"--from {load}[:N] with {new}" if view(args).run_dir else f"--load {load} [--ckpt-step N] with {new}"
+    return f"To continue from a checkpoint, pass {how}. To start over, pass {new}, and --load the initial model."
+
+
+def remedy_for(history: History, args: Namespace) -> str:
+    """Return the remedy text of `choices` for a run. It offers where the actor has saved last."""
+    return choices(args, view(args).save, history.last_directory("actor", view(args).save))
+
+
+def explain_rollback(args: Namespace, rollout: int, later: int) -> str:
+    """Return that a launch may not go back to `rollout`, and the options that begin a branch there."""
+    script = os.path.basename(sys.argv[0])
     return (
-        f"To continue from a checkpoint, pass --load {load} with {new}, and --ckpt-step N unless it is the latest. "
-        f"To start over, pass {new}, and --load the initial model."
+        f"The run would go on after rollout {rollout}, but has a complete checkpoint of rollout {later}, and no launch "
+        f"goes back in place. To continue the run, leave out --ckpt-step. To begin a branch, leave out any --output-dir "
+        f"too, and put this before {script}: --run-dir NEW_DIR --from {args.output_dir}:{rollout}"
     )
 
 
-def remedy_for(history: History, args: Namespace, step: int | None = None) -> str:
-    """Return the remedy text of `choices` for a run. It offers where the actor has saved `step`, or has saved last."""
-    of_step = [directory for rollout, directory in history.completed["actor"] if rollout == step]
-    return choices(args, *of_step, history.last_directory("actor", view(args).save), view(args).save)
+def explain_missing(history: History, args: Namespace, rollout: int) -> str:
+    """Return that the run's checkpoints after `rollout` are out of sight, and the remedies."""
+    missing = history.missing_after(rollout, options_by_role(args))
+    latest, directory = missing[0]
+    paths = " and ".join(str(path_of(save, number)) for number, save in missing)
+    is_standing = (history.load_options_behind("actor", -1) or {}).get("ckpt_step") == rollout
+    without = remedy_for(history, args) if is_standing else f"If it is gone for good, add --ckpt-step {rollout}."
+    return (
+        f"The run has saved {paths}, but cannot find it or the tracker file hides it. Restore it and write {latest} into "
+        f"{tracker_of(directory)}, or pass the directory that now holds it as --load. {without}"
+    )
 
 
 def explain_damage(history: History, args: Namespace, rollout: int, damaged: Sequence[str]) -> str:
@@ -42,7 +71,7 @@ def explain_damage(history: History, args: Namespace, rollout: int, damaged: Seq
     remedy = "Restore its files, or wait until their copy has finished, and run the same command."
     points = history.resume_points(args) if history.first is not None else ()
     if earlier := [point for point in points if point < rollout]:
-        remedy += f" To roll this run back instead, add --ckpt-step {max(earlier)}."
+        remedy += f" If it is beyond repair, add --ckpt-step {max(earlier)}."
     directory = history.last_directory("actor", view(args).load)
     problem = f"The checkpoint of rollout {rollout} cannot be loaded: {damaged[0]}{more}"
     return f"{problem}. {remedy} {choices(args, directory)}"
@@ -50,13 +79,10 @@ def explain_damage(history: History, args: Namespace, rollout: int, damaged: Seq
 
 def explain_undone_rollback(args: Namespace, rollout: int, directory: str) -> str:
     """Return that the latest checkpoint in `directory` was rolled back, and how to go on from either state."""
-    flag, keep = "--output-dir", "pass another --save"
-    if view(args).run_dir:
-        flag, keep = "--run-dir", "do the same with the rollback's --ckpt-step"
     return (
-        f"The latest checkpoint in --save {directory}, of rollout {rollout}, is one that the run has rolled back, and a "
-        f"resume would overwrite it. To continue from it, pass --load {options_by_role(args)['actor'].save} with a new "
-        f"{flag} and without --ckpt-step. To keep the rollback, {keep}."
+        f"The latest checkpoint in --save {directory}, of rollout {rollout}, is one that the run has rolled back. To "
+        f"resume the run, write the rollout of its own last checkpoint into {tracker_of(directory)}. "
+        + choices(args, options_by_role(args)["actor"].save)
     )
 
 
@@ -67,31 +93,21 @@ def explain_loss(history: History, args: Namespace) -> str:
     roles = options_by_role(args)
     if "critic" in roles and set(dict(history.completed["actor"]).values()) & set(history.save_directories["critic"]):
         return f"The actor and the critic have overwritten each other's checkpoints in one --save, and {lost}."
-    if (unreachable := history.unreachable_latest(args)) and (points := history.resume_points(args)):
-        unreached = (
-            f"Its latest checkpoint, of rollout {unreachable[0]}, was saved in {unreachable[1]}, but --load and --save "
-            f"reach only rollout {max(points)}."
-        )
-        if max(points) in history.spent_checkpoint_steps:
-            return f"{unreached} Without that checkpoint, only a new run can go on."
-        return (
-            f"{unreached} Pass the directory that now holds the latest one as --load, or add --ckpt-step {max(points)} "
-            "to roll the run back."
-        )
+    if points := history.resume_points(args):
+        return explain_missing(history, args, max(points))
     saves = [view(role_args).save for role_args in roles.values()]
     last_saves = [history.last_directory(role, save) for role, save in zip(roles, saves, strict=True)]
     for directory in filter(None, saves + last_saves):
         latest = latest_in(directory)
         if latest is not None and history.identity_of(directory, latest) not in (None, *history.drivers):
             return _explain_other_run(history, directory, latest)
-    if "critic" in roles and any(history.checkpoints(role, roles) for role in roles) and not unreachable:
+    if "critic" in roles and any(history.checkpoints(role, roles) for role in roles) and not history.has_checkpoint:
         names = " and ".join(map(str, last_saves))
         return f"The actor and the critic have no checkpoint of the same rollout in {names}, and {lost}."
-    if unreachable or (history.expects_checkpoint(args) and all(latest_in(path) is None for path in last_saves)):
+    if history.expects_checkpoint(args):
         return (
-            f"The run should have a checkpoint, but --save {unreachable[1] if unreachable else last_saves[0]} shows "
-            "none that it can use. Check that storage and try again. If the checkpoints were moved, name their new "
-            "directory in --save."
+            f"The run should have a checkpoint, but --save {' and '.join(map(str, last_saves))} shows none that it can "
+            "use. Check that storage and try again. If the checkpoints were moved, name their new directory in --save."
         )
     options = view(args)
     latest = latest_in(options.save)

@@ -1,6 +1,6 @@
 """Record what a launch begins with, and refuse a restart by the launcher that finds less than the failed launch had.
 
-Only a user's launch may roll a run back, or begin it with other weights.
+Only a user's launch may begin a run with other weights.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
-from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import output_option
@@ -46,22 +46,12 @@ def note_initial_weights(args: Namespace, roles: Mapping[str, Namespace]) -> Non
                 "from them, run the same command again."
             ]
         )
-    replace(state, output_dir=args.output_dir, initial_weights=digest, allowed_rollback=None).make_current()
+    replace(state, output_dir=args.output_dir, initial_weights=digest).make_current()
 
 
-def note_checkpoint(args: Namespace, roles: Mapping[str, Namespace], history: History, latest: int) -> None:
-    """Record the `latest` checkpoint that a launch finds. Raise ConfigError if a restart would discard a later one."""
-    state = RestartState.current()
-    missing = [path_of(directory, rollout) for rollout, directory in history.missing_after(latest, roles)]
-    if missing and state.is_restart and latest != state.allowed_rollback:
-        raise ConfigError(
-            [
-                f"The run in {output_option(args)} does not restart by itself. It has saved "
-                f"{' and '.join(map(str, missing))}, but cannot find it or {TRACKER} hides it. Restore both, and run the "
-                f"same command. Without that, the command returns to rollout {latest} and overwrites the later checkpoints."
-            ]
-        )
-    replace(state, output_dir=args.output_dir, initial_weights="", allowed_rollback=latest).make_current()
+def note_resume(args: Namespace) -> None:
+    """Record that a launch begins with a checkpoint."""
+    replace(RestartState.current(), output_dir=args.output_dir, initial_weights="").make_current()
 
 
 def _describe_weights(args: Namespace) -> list[tuple[str, int, int]]:
@@ -70,7 +60,8 @@ def _describe_weights(args: Namespace) -> list[tuple[str, int, int]]:
     folder = Path(options.load or options.hf_checkpoint or "")
     with contextlib.suppress(OSError):  # A Hugging Face folder has no tracker file.
         latest = (folder / TRACKER).read_text().strip()
-        folder = path_of(str(folder), options.ckpt_step or int(latest)) if latest.isdigit() else folder / latest
+        step = loaded_rollout(args) or options.ckpt_step or latest
+        folder = path_of(str(folder), int(step)) if latest.isdigit() else folder / latest
     files = [(str(folder.resolve()), 0, 0)]
     for file in sorted(file for pattern in _WEIGHT_FILES for file in folder.glob(pattern)):
         with contextlib.suppress(OSError):

@@ -27,15 +27,17 @@ from trainer_hooks.frameworks.checkpoints.refusals import (
     choices,
     explain_damage,
     explain_loss,
+    explain_missing,
+    explain_rollback,
     explain_undone_rollback,
     remedy_for,
 )
-from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint, note_initial_weights, note_missing_log
+from trainer_hooks.frameworks.checkpoints.restart_checks import note_initial_weights, note_missing_log, note_resume
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.same_model import check_model, describe_model
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart_state import RestartState, options_digest
-from trainer_hooks.frameworks.settings import Settings, output_option
+from trainer_hooks.frameworks.settings import Settings, output_option, roles_in
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +99,7 @@ def choose_start(args: Namespace, history: History) -> Start:
     start = Start(roles) if history.first is None else _continue_log(args, history)
     may_be_finished = start.is_finished or (start.first_rollout > 0 and view(args).num_rollout is None)
     exports_at_once = may_be_finished and view(args).num_trainer_cells is not None
-    check_destinations(roles, history, start.first_rollout - exports_at_once)
+    check_destinations(roles, history, start.first_rollout, exports_at_once=exports_at_once)
     _check_files(args, history, start, start.first_rollout - 1)
     check_model(start.roles, resumes=start.resumes)
     return start
@@ -106,19 +108,19 @@ def choose_start(args: Namespace, history: History) -> Start:
 def _check_files(args: Namespace, history: History, start: Start, last: int) -> None:
     """Raise ConfigError if a checkpoint that `start` selects, or the dataset position after rollout `last`, is damaged.
 
-    The launch does not fall back to an earlier checkpoint, because it would overwrite one whose copy may still arrive.
+    The launch does not fall back to an earlier checkpoint by itself, because a copy may still be arriving.
     """
     damaged: list[str] = []
     for role in () if view(args).debug_rollout_only else start.roles.values():
         if (rollout := loaded_rollout(role)) is not None:
             damaged += damage_of_checkpoint(role.load, rollout, with_optimizer=not view(role).no_load_optim)
-    if _reads_stock_position(args) and (directory := start.positions or view(args).load):
+    if reads_stock_position(args) and (directory := start.positions or view(args).load):
         damaged += damage_of_position(directory, last)
     if damaged:
         raise ConfigError([explain_damage(history, args, last, damaged)])
 
 
-def _reads_stock_position(args: Namespace) -> bool:
+def reads_stock_position(args: Namespace) -> bool:
     """Return whether the run draws its prompts from one of the framework's own data sources."""
     reads_prompts = view(args).rollout_global_dataset and not view(args).load_debug_rollout_data
     return bool(reads_prompts) and has_stock_data_source(args)
@@ -167,13 +169,13 @@ def prepare_resume(args: Namespace, announce: Callable[[Start], object] = lambda
     _warn_if_unprotected(args)
     history = _read_history(args)
     settings.earlier_drivers = tuple(sorted(history.drivers))
-    settings.earlier_checkpoint_steps = tuple(sorted(history.checkpoint_steps))
     announce(start := choose_start(args, history))
     if start.rollout is None or start.sources is None:
         note_initial_weights(args, start.roles)
         if start.starts_over:
             _start_over(args, start, history)
         return False
+    note_resume(args)
     for directory in filter(None, start.sources.values()):
         if directories.tracked(directory) is None:  # The frameworks recognize a checkpoint directory by this file.
             directories.track(directory, max(history.saved(directory)))
@@ -207,30 +209,22 @@ def _continue_log(args: Namespace, history: History) -> Start:
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
     points = history.resume_points(args)
-    rolls_back = bool(points) and load_options.asks_for_rollback(args, history)
-    undone = history.undone_rollback(args)
-    if undone and not rolls_back:
+    if undone := history.undone_rollback(args):
         raise ConfigError([f"{prefix}. {explain_undone_rollback(args, *undone)}"])
-    if not points or (history.unreachable_latest(args) and not rolls_back):
+    if not points:
         saves = [view(role_args).save for role_args in roles.values()]
         if not (history.trained or any(map(history.has_saved_to, saves))):
             return Start(roles)
         if not history.is_unsaved(args):
             raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
         return _choose_start_over(args, roles, history)
-    note_checkpoint(args, roles, history, max(points))
-    for latest, directory in () if rolls_back else history.missing_after(max(points), roles):
-        if directories.is_unmarked(directory, latest):  # A copy brings that file last.
-            missing = f"{directories.path_of(directory, latest) / directories.MARK} is missing"
-            raise ConfigError([explain_damage(history, args, latest, [missing])])
     try:
-        rollout = load_options.wanted_rollout(args, roles, history, points)
+        rollout = _choose_rollout(args, roles, history, points)
     except load_options.ConflictingOption as error:
-        remedy = remedy_for(history, args, view(args).ckpt_step)
         raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
     sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
     position_dir = _position_directory(args, roles, sources, history, rollout)
-    has_positions = view(args).save and _reads_stock_position(args)
+    has_positions = view(args).save and reads_stock_position(args)
     file = position_file(position_dir or "", rollout)
     if has_positions and any(sources.values()) and not file.exists():
         problem = f"the dataset position {file} is missing, so the run would repeat its prompts from the first"
@@ -240,6 +234,39 @@ def _continue_log(args: Namespace, history: History) -> Start:
         skipped = load_options.left_out(args, role, history, rollout)
         _select_checkpoint(role_args, history, sources[role], rollout, skipped)
     return Start(roles, rollout, sources, position_dir)
+
+
+def _choose_rollout(args: Namespace, roles: Mapping[str, Namespace], history: History, points: Collection[int]) -> int:
+    """Return the run's last checkpoint among `points`, or the one that --ckpt-step names if no later one is sound."""
+    step = load_options.named_step(args, history)
+    rollout = max(points) if step is None else step
+    if rollout not in points:
+        listed = ", ".join(["..."] * (len(points) > 10) + [str(point) for point in sorted(points)[-10:]])
+        problem = f"--ckpt-step {rollout}: the run's complete checkpoints are those of the rollouts {listed}"
+        raise load_options.ConflictingOption(problem)
+    if step is None and history.missing_after(rollout, roles):
+        raise ConfigError([f"{output_option(args)} cannot be resumed. {explain_missing(history, args, rollout)}"])
+    places = {role: dict(history.completed[role]) | history.checkpoints(role, roles) for role in roles}
+    for later in sorted(set().union(*places.values()), reverse=True):
+        sources = {role: places[role].get(later) for role in roles}
+        if later > rollout and _is_sound(args, roles, history, sources, later):
+            raise ConfigError([explain_rollback(args, rollout, later)])
+    load_options.check_options(args, roles, history, rollout)
+    return rollout
+
+
+def _is_sound(
+    args: Namespace, roles: Mapping[str, Namespace], history: History, sources: Mapping[str, str | None], rollout: int
+) -> bool:
+    """Return whether the run's checkpoints in `sources` and their dataset position are all there, and undamaged."""
+    for directory in (sources[role] or "" for role in roles_in(args, rollout)):
+        finished = directories.finish_times(directory).get(rollout)
+        is_there = finished is not None and history.wrote(directory, rollout, finished)
+        if not is_there or damage_of_checkpoint(directory, rollout, with_optimizer=True):
+            return False
+    positions = str(_position_directory(args, roles, sources, history, rollout))
+    has_position = position_file(positions, rollout).exists() and not damage_of_position(positions, rollout)
+    return has_position or not reads_stock_position(args)
 
 
 def _choose_start_over(args: Namespace, roles: Mapping[str, Namespace], history: History) -> Start:

@@ -18,9 +18,11 @@ from ray.actor import ActorHandle
 from megatron_rollout.runtime.directories import set_aside
 from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.membership import Membership
-from trainer_hooks.cells.quorum import Position
+from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
+from trainer_hooks.frameworks.checkpoints.destinations import has_export
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout, resumed_rollout
@@ -59,6 +61,7 @@ class RoleSaver:
 
     Attributes:
         has_lost_script_save: Whether the failed write that `finalize` has last reported was of a script checkpoint.
+        failure: Why the last checkpoint that has failed is incomplete.
     """
 
     def __init__(
@@ -66,6 +69,7 @@ class RoleSaver:
     ) -> None:
         self._latest: int | None = None
         self.has_lost_script_save = False
+        self.failure = ""
         self._args = args
         self._cells = cells
         self._pruner = pruner or Pruner()
@@ -90,8 +94,11 @@ class RoleSaver:
         loaded = None if rollout is None else identity_of(options.load, rollout)
         directories = {"save": options.save, "positions": settings.position_directory}
         fields: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
+        #: The folders of --save-hf that this driver may overwrite. The launcher has checked one without a placeholder.
+        self._own_exports: set[str] = set()
         if exports := options.save_hf:
             fields["exports"] = os.path.abspath(exports)
+            self._own_exports.update(filter(has_export, [exports]))
         if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
             fields["load_options"] = load_options
         if settings.options_digest:
@@ -118,46 +125,53 @@ class RoleSaver:
                 checkpoint_dirs.track(directory, max(earlier))
             else:
                 set_aside(checkpoint_dirs.tracker_of(directory))
+        if self._pruner.set_aside_after(rollout):
+            self._own_exports.clear()
 
     def save(
         self, rollout_id: int, force_sync: bool, *, for_recovery: bool = False, keep: bool = False
     ) -> list[object]:
         """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells.
 
-        A recovery checkpoint that does not fit on the disk is left out, and one that the script needs replaces them all.
+        A recovery save that fails is removed, logged and skipped. No failure costs the last checkpoint.
 
         Args:
             for_recovery: The script has not asked for this checkpoint, so it is not exported, and the next one replaces
                 it. If the script then saves the same rollout, it adopts the checkpoint. Check `recovery_save_problem` first.
             keep: Do not let the next checkpoint replace this recovery save, which makes up for a script checkpoint.
         """
-        directory, temporary = view(self._args).save, for_recovery and not keep
         write = functools.partial(self._write, rollout_id, force_sync, for_recovery=for_recovery, keep=keep)
-        if not directory or not (temporary or self._pruner.has_recovery_checkpoints()):
+        is_short = rollout_id != self.latest and self._is_short()  # Adopting a checkpoint needs no space.
+        if is_short:
+            self._free_space()
+        if keep or not for_recovery:
             return write(may_fail=False)
         results: list[object] = []
-        if temporary and checkpoint_dirs.lacks_room(directory):
-            self._free_space(keep_usable=True)
-        is_short = (temporary and checkpoint_dirs.lacks_room(directory)) or checkpoint_dirs.is_full(directory)
-        if rollout_id == self.latest or not is_short:  # Adopting a checkpoint needs no space.
-            results = write(may_fail=True)
-            if not _report_of(results).error:
-                return results
-            if not checkpoint_dirs.is_full(directory):
-                return write(may_fail=False)  # The cell then raises the error, and another one takes over.
-        self._free_space(keep_usable=temporary)
-        if not temporary:
-            return write(may_fail=False)
-        self._timer.note_stall(rollout_id, 0.0)
-        self._log_failure(rollout_id, f"the disk of --save {directory} is full, so the run goes on without it")
+        error = f"the disk of --save {view(self._args).save} is full"
+        try:
+            if not (is_short and self._is_short()):
+                error = _report_of(results := write(may_fail=True)).error
+        except NoLiveCells:
+            raise
+        except Exception as failure:
+            error = first_line(failure)
+        if error:
+            self._free_space()
+            self._timer.note_stall(rollout_id, 0.0)
+            self._log_failure(rollout_id, f"the {self._cells.role}'s recovery save has failed ({error})")
         return results
 
-    def _free_space(self, *, keep_usable: bool) -> None:
+    def _is_short(self) -> bool:
+        """Return whether the disk of --save has no room for another checkpoint."""
+        save = view(self._args).save
+        return bool(save) and (checkpoint_dirs.lacks_room(save) or checkpoint_dirs.is_full(save))
+
+    def _free_space(self) -> None:
         cells = self._cells
         try:
-            self._pruner.free_space(cells.role, cells.log, keep_usable=keep_usable, is_idle=not self.is_writing)
+            self._pruner.free_space(cells.role, cells.log, is_full=self._is_short(), is_idle=not self.is_writing)
         except OSError as error:
-            logger.warning("The recovery checkpoints on the full disk were not deleted: %s", error)
+            logger.warning("The recovery checkpoints that are of no more use were not deleted: %s", error)
 
     def export(self, rollout_id: int) -> None:
         """Write --save-hf from the checkpoint of `rollout_id`, which the cells have loaded."""
@@ -185,6 +199,8 @@ class RoleSaver:
             self._pruner.begin_save(
                 role, rollout_id, by_script=not for_recovery, temporary=temporary, overwrites=is_new
             )
+        if role == "actor" and not for_recovery:
+            self._spare_export(rollout_id)
         # An adopted checkpoint must lose its marker before this wait, in which the job may be killed.
         if self._pending is not None and self._pending.rollout_id == rollout_id:
             self.complete_pending()
@@ -224,6 +240,14 @@ class RoleSaver:
         elif view(self._args).ckpt_format == "torch" and checkpoint_dirs.tracked(directory) == rollout_id:
             self._note_complete(save)  # Only the tracker shows that a checkpoint of the legacy format is complete.
         return results
+
+    def _spare_export(self, rollout_id: int) -> None:
+        """Rename an export that this save would overwrite: one of an abandoned history, or of a run beside this one."""
+        folder = (view(self._args).save_hf or "").format(rollout_id=rollout_id)
+        if folder not in {"", *self._own_exports} and has_export(folder):
+            logger.warning("This launch has not written the export in %s, so it gets a number as a suffix.", folder)
+            set_aside(Path(folder))
+        self._own_exports.add(folder)
 
     @property
     def is_writing(self) -> bool:
@@ -343,11 +367,12 @@ class RoleSaver:
         if failure:
             cause = f"the {self._cells.role}'s background write has failed ({failure})"
             if frees_space and checkpoint_dirs.is_full(view(self._args).save):
-                self._free_space(keep_usable=True)
+                self._free_space()
         self._log_failure(save.rollout_id, cause)
 
     def _log_failure(self, rollout_id: int, cause: str) -> None:
         name = checkpoint_dirs.path_of("", rollout_id).name
+        self.failure = cause
         logger.warning("Checkpoint %s is incomplete: %s.", name, cause)
         self._cells.log.append("checkpoint_failed", checkpoint=name, cause=cause)
 

@@ -8,6 +8,7 @@ from argparse import Namespace
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.settings import roles as role_names
 
 logger = logging.getLogger(__name__)
@@ -22,6 +23,7 @@ def options_by_role(args: Namespace) -> dict[str, Namespace]:
             critic.save = critic_directory(actor.save)
         if is_same_directory(actor.load, critic.load) or is_same_directory(actor.load, actor.save):
             critic.load = paired_checkpoints(actor, critic) or critic.load
+        critic.load, _ = Settings(args).branch.get("critic", (critic.load, None))
     return roles
 
 

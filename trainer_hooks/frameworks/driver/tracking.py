@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -24,6 +25,7 @@ from trainer_hooks.samples.zero_advantages import SHARE, StepTimes
 logger = logging.getLogger(__name__)
 
 _FINISH_S = 30.0
+CHECKPOINT_AGE = "perf/checkpoint_age"
 
 
 class RunTracker:
@@ -39,6 +41,10 @@ class RunTracker:
         self._times: dict[str, float] = {}
         self._generation_s = 0.0
         self._roles: set[str] = set()
+        #: When this launch began, and when it has last completed a checkpoint of each role.
+        self._began = time.monotonic()
+        self._saved_at: dict[str, float] = {}
+        self._trained_roles: list[str] = []
         for event in log.recovered:
             self._health.see(event)
         log.listeners.append(self._see)
@@ -51,7 +57,7 @@ class RunTracker:
         self._times = {}
         self._roles.discard(group.role)
         with self._lock:
-            health = {} if self._roles else self._health.metrics()
+            health = {} if self._roles else self._health.metrics() | {CHECKPOINT_AGE: self._checkpoint_age()}
         if health and SHARE in self._row:
             health[SHARE] = self._row[SHARE]
         for cell in group.live:
@@ -69,6 +75,11 @@ class RunTracker:
         if health:
             with optional_file(self._metrics.path):
                 self._metrics.append({"rollout_id": rollout_id, **self._row, **health})
+
+    def _checkpoint_age(self) -> float:
+        """Return the seconds of this launch that a failure of all cells would cost now."""
+        times = (self._saved_at.get(role, self._began) for role in self._trained_roles)
+        return time.monotonic() - min(times, default=self._began)
 
     def step_times(self) -> StepTimes:
         """Return the durations of the last reported rollout's parts, from the framework's timers. Missing ones are 0."""
@@ -91,9 +102,11 @@ class RunTracker:
             self._health.see(event)
             self._status.see(event)
         if event.kind == "accepted":
-            self._roles = set(event["roles"])
+            self._roles, self._trained_roles = set(event["roles"]), event["roles"]
             means = "reward", "response_length", "zero_advantage_share"
             self._row = {f"rollout/{key}": event[key] for key in means if key in event.fields}
+        elif event.kind == "checkpoint":
+            self._saved_at |= dict.fromkeys(event["steps"], time.monotonic())
         elif event.kind == "generation_ended" and not event["evaluation"]:
             self._generation_s = event["seconds"]
 

@@ -6,17 +6,19 @@ import os
 import shlex
 from argparse import Namespace
 from collections.abc import Iterator
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, field
 
 from megatron_rollout import __version__
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
-from trainer_hooks.frameworks.checkpoints.optimizer_options import changed_options
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
+from trainer_hooks.frameworks.launcher.changes import changed_options, check_finished, check_reference
+from trainer_hooks.frameworks.launcher.next_rate import next_rate
+from trainer_hooks.frameworks.launcher.origin import check_origin
+from trainer_hooks.frameworks.launcher.run_dir import Command
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
 from trainer_hooks.frameworks.options.lean_steps import describe, describe_metrics, needs_of
@@ -30,19 +32,24 @@ class Plan:
     """What the launcher has decided, beyond what the options show.
 
     Attributes:
-        passed_over: The checkpoint from which the script alone would resume, and this run does not.
         no_recovery_saves, no_lean_steps, no_low_memory: Why that feature is off, if it is.
     """
 
     version: str
-    passed_over: Path | None = None
+    command: Command = field(default_factory=Command)
     no_recovery_saves: str = ""
     no_lean_steps: str = ""
     no_low_memory: str = ""
 
-    def loads(self, start: Start) -> None:
-        """Record what the launch loads. `describe` needs that."""
-        self._start = start
+    def loads(self, args: Namespace, start: Start) -> None:
+        """Record what the launch loads, which `describe` needs. Raise ConfigError if the command cannot have meant that."""
+        check_origin(args, start, self.command)
+        self._start, self._changes, self._rate = start, [], ""
+        if _has_cells(args):
+            self._changes, self._rate = changed_options(start.roles), next_rate(start)
+            check_finished(args, start, self._changes)
+        elif not view(args).debug_rollout_only:
+            check_reference(start)
 
     def describe(self, args: Namespace) -> str:
         """Return the plan of a launch with these options, in at most 15 lines."""
@@ -50,14 +57,17 @@ class Plan:
         return "\n".join([f"The plan of this launch, with megatron-rollout {__version__} and {self.version}:", *lines])
 
     def _rows(self, args: Namespace, start: Start) -> Iterator[tuple[str, str]]:
-        has_cells = args.num_trainer_cells is not None and not view(args).debug_rollout_only
+        has_cells = _has_cells(args)
         yield "Run", _run(args, start, has_cells)
         yield "Loads", "; for the critic, ".join(map(_loads, start.roles.values()))
-        if self.passed_over and not args.scratch_dir:
-            remedy = f"To begin the run from it, add --save {view(args).save}"
-            yield "Does not load", f"{self.passed_over}, which is from an earlier run of the script. {remedy}"
-        if has_cells and (changes := changed_options(start.roles)):
-            yield "Changes", changes
+        if self._changes:
+            has_new_data = any(change.startswith("--prompt-data ") for change in self._changes)
+            yield (
+                "Changes",
+                ", ".join(self._changes) + ". The new dataset goes on at the old one's position" * has_new_data,
+            )
+        if self._rate:
+            yield "Next learning rate", self._rate
         yield "Trains", _trains(args, start, has_cells)
         yield "Saves", _saves(args, start, has_cells)
         if has_cells:
@@ -83,6 +93,10 @@ class Plan:
         yield "Lean steps", f"on. {describe(needs)}{skips}"
         if metrics := describe_metrics(needs):
             yield "Their metrics", metrics
+
+
+def _has_cells(args: Namespace) -> bool:
+    return args.num_trainer_cells is not None and not view(args).debug_rollout_only
 
 
 def _feature(why_off: str) -> str:

@@ -4,7 +4,7 @@ The option is expanded on the command line before the framework reads it, into
 
     --num-trainer-cells 1 --output-dir DIR --load DIR/checkpoints --save DIR/checkpoints
 
-So the framework's validation, a resume and a rollback see the same options as if the user had typed them. The script's own
+So the framework's validation and a resume see the same options as if the user had typed them. The script's own
 --load stays in front, and `checkpoints/initial_weights.py` begins the run with it.
 """
 
@@ -17,16 +17,21 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.config.flags import ConfigError, raise_if
+from trainer_hooks.arguments import RunPoint, run_point
 from trainer_hooks.events.heartbeat import MISSED_S, last_beat
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of, tracked, tracker_of
+from trainer_hooks.frameworks.checkpoints import load_options
+from trainer_hooks.frameworks.checkpoints.branches import checkpoints_in
+from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, tracked, tracker_of
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
-from trainer_hooks.frameworks.launcher.override_files import OverrideFile
+from trainer_hooks.frameworks.launcher.command_line import options_in, typed_words, users_options
+from trainer_hooks.frameworks.launcher.override_files import OverrideFile, read_yaml
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.rules import CELLS
@@ -35,30 +40,88 @@ from trainer_hooks.stop.ending import is_end, last_turn
 
 _REPLACED = "--load --save --critic-load --critic-save --megatron-config-path"
 _READ = f"""{RUN_DIR} {CELLS} --output-dir --scratch-dir --save-interval --ref-load --megatron-to-hf-mode --ckpt-step
-    --start-rollout-id"""
+    --from --save-hf --custom-config-path"""
 
 
-def checkpoints_in(run_dir: str) -> str:
-    """Return the actor's --save. It is absolute, because Ray's actors may start elsewhere."""
-    return os.path.abspath(f"{run_dir}/checkpoints")
+@dataclass(frozen=True)
+class Command:
+    """What the command line has asked for, before --run-dir was expanded and the framework has replaced any of it.
+
+    Attributes:
+        users: The result of `users_options`.
+        source: The value of --from.
+        load: The --load that must hold a model, unless the run has its own checkpoint.
+        step: The value of --ckpt-step.
+    """
+
+    run_dir: str = ""
+    users: dict[str, list[str]] = field(default_factory=dict)
+    source: RunPoint | None = None
+    load: str = ""
+    step: int | None = None
 
 
-def expand_command_line() -> Path | None:
+#: By the expanded command line, because a script may parse its options twice.
+_expanded: dict[tuple[str, ...], Command] = {}
+
+
+def expand_command_line() -> Command:
     """Expand --run-dir in `sys.argv`, and let a run with cells save without a --save-interval. This is idempotent.
 
-    Returns:
-        The checkpoint from which the script alone would resume, if the run passes it over.
-
     Raises:
-        ConfigError: Another option contradicts --run-dir.
+        ConfigError: Another option contradicts --run-dir, or would replace one of the user's.
     """
+    if tuple(sys.argv) in _expanded:
+        return _expanded[tuple(sys.argv)]
     given, _ = _read(sys.argv[1:], f"{_REPLACED} {_READ}")
-    passed_over = None
+    users = users_options()
+    _check_files(given)
+    if _is_scripts_load(given):
+        users.pop("--load", None)
+    try:
+        source = run_point(vars(given)["from"][-1]) if vars(given)["from"] else None
+    except argparse.ArgumentTypeError as error:
+        raise ConfigError([f"--from: {error}"]) from None
+    step = int(_last(given.ckpt_step)) if _last(given.ckpt_step).isdecimal() else None
+    command = Command(_last(given.run_dir), users, source, _needed_load(given, users), step)
     if given.run_dir:
-        passed_over = _expand_run_dir(given)
-    if given.run_dir or (given.num_trainer_cells and any(given.save[-1:])):
+        _expand_run_dir(given, command)
+    if given.run_dir or (given.num_trainer_cells and _last(given.save)):
         sys.argv += [] if given.save_interval else ["--save-interval", str(ONLY_AT_THE_END)]  # Megatron demands one.
-    return passed_over
+    _expanded.clear()
+    _expanded[tuple(sys.argv)] = command
+    return command
+
+
+def _last(values: Sequence[str]) -> str:
+    return "".join(values[-1:])
+
+
+def _is_scripts_load(given: argparse.Namespace) -> bool:
+    """Return whether the last --load is half of the script's `--load X --save X`. A further `--load X` is the user's."""
+    loads, saves = (sum(_is_among(path, given.load[-1:]) for path in paths) for paths in (given.load, given.save))
+    return 0 < loads <= saves and "--load" not in dict(options_in(typed_words))
+
+
+def _needed_load(given: argparse.Namespace, users: dict[str, list[str]]) -> str:
+    """Return the last --load, unless it is a --save, or the script's only one and is empty so far."""
+    load = _last(given.load)
+    saves = [*given.save, *map(checkpoints_in, given.run_dir)]
+    has_other_files = os.path.isdir(load) and os.listdir(load) and not Path(load, "config.json").exists()
+    return load if ("--load" in users or given.load[1:] or has_other_files) and not _is_among(load, saves) else ""
+
+
+def _check_files(given: argparse.Namespace) -> None:
+    """Raise ConfigError if one of the script's files would replace an option that stands before the script's name."""
+    files = {path: read_yaml(path) or {} for path in filter(os.path.isfile, given.custom_config_path[-1:])}
+    for path in filter(os.path.isfile, given.megatron_config_path[-1:]):
+        files[path] = {*dict(OverrideFile(path).overrides).get("actor", ())} - {"load", "save"}
+    raise_if(
+        f"{option} would be replaced by `{name}` in {path}. Change it in that file, or remove it there"
+        for option in options_in(typed_words)
+        for path, names in files.items()
+        if (name := option.flag.removeprefix("--").replace("-", "_")) in names
+    )
 
 
 def _read(argv: Sequence[str], flags: str) -> tuple[argparse.Namespace, list[str]]:
@@ -69,28 +132,35 @@ def _read(argv: Sequence[str], flags: str) -> tuple[argparse.Namespace, list[str
     return parser.parse_known_args(argv)
 
 
-def _expand_run_dir(given: argparse.Namespace) -> Path | None:
-    directory = given.run_dir[-1]
+def _expand_run_dir(given: argparse.Namespace, command: Command) -> None:
+    directory = command.run_dir
     if not directory:
         raise ConfigError(
             [f"{RUN_DIR} is empty; name a directory for this experiment, on storage that all nodes share"]
         )
-    output_dir = "".join(given.output_dir[-1:])
+    output_dir = _last(given.output_dir)
     if output_dir and not (is_same_directory(output_dir, directory) or RestartState.current().is_restart):
         raise ConfigError(
             [f"{RUN_DIR} {directory} is also the run's --output-dir; leave out --output-dir {output_dir}"]
         )
     checkpoints = checkpoints_in(directory)
+    typed = dict(options_in(typed_words))
+    for flag, own in (("--save", checkpoints), ("--critic-save", critic_directory(checkpoints))):
+        if flag in typed and not _is_among(own, typed[flag]):
+            raise ConfigError([f"{RUN_DIR} {directory} saves in {own}; leave out {flag} {_last(typed[flag])}"])
     _, words = _read(sys.argv[1:], _REPLACED)
     *earlier_loads, load = given.load or [""]
     loads = [path for path in earlier_loads if load and not _is_among(path, given.save)]
-    passed_over = None
     has_model = any(given.ref_load[-1:]) or given.megatron_to_hf_mode[-1:] == ["bridge"]
-    if not (has_model and _resumes(load, given.save[-1:])):
+    if not (has_model and _is_scripts_load(given) and _resumes(load, given.save[-1:])):
         loads += [load] * (load != "" and not is_same_directory(load, checkpoints))
-    elif (rollout := tracked(load)) is not None and not (is_same_directory(load, checkpoints) or _has_begun(directory)):
-        passed_over = path_of(load, rollout)
-        _refuse_selection(given, load, checkpoints)
+    elif holds_checkpoints(load) and not (is_same_directory(load, checkpoints) or _has_chosen(given, command)):
+        raise ConfigError(
+            [
+                f"The script's own run is under way in {load}, and {RUN_DIR} {directory} is new. To continue that run "
+                f"there, add --from {load}. To begin with the initial model, add --load= without a value."
+            ]
+        )
     words += [word for path in (*loads, checkpoints) for word in ("--load", path)] + ["--save", checkpoints]
     # An actor that begins with the script's own checkpoints needs the critic that was trained with them.
     keeps_critic = any(_is_among(path, given.save) and tracked(path) is not None for path in loads[-1:])
@@ -98,10 +168,11 @@ def _expand_run_dir(given: argparse.Namespace) -> Path | None:
         words += ["--critic-load", given.critic_load[-1]]
     if any(given.megatron_config_path[-1:]):
         words += ["--megatron-config-path", _without_paths(given, directory, has_model, keeps_critic)]
+    if RUN_DIR in typed and _last(given.save_hf) and "--save-hf" not in typed:  # Each run of a script gets its own.
+        words += ["--save-hf", os.path.abspath(f"{directory}/hf") + "/{rollout_id}" * ("{" in _last(given.save_hf))]
     words += [] if output_dir else ["--output-dir", directory]
     words += [] if given.num_trainer_cells or adapter().asks_for_cells(words) else [CELLS, "1"]
     sys.argv[1:] = words
-    return passed_over
 
 
 def _is_among(path: str, directories: Sequence[str]) -> bool:
@@ -114,18 +185,9 @@ def _resumes(load: str, saves: Sequence[str]) -> bool:
     return _is_among(load, saves) and not is_converted
 
 
-def _has_begun(directory: str) -> bool:
-    return Path(directory, "events.jsonl").exists()
-
-
-def _refuse_selection(given: argparse.Namespace, load: str, checkpoints: str) -> None:
-    """Raise ConfigError if the command selects one of the checkpoints that a new run would pass over."""
-    for flag, values in (("--ckpt-step", given.ckpt_step), ("--start-rollout-id", given.start_rollout_id)):
-        if values and values[-1] != "0" and not given.scratch_dir:
-            problem = (
-                f"{flag} {values[-1]} refers to the script's own checkpoints in {load}, which {RUN_DIR} does not load"
-            )
-            raise ConfigError([f"{problem}. Leave it out, or add --save {checkpoints} to begin the run from them"])
+def _has_chosen(given: argparse.Namespace, command: Command) -> bool:
+    """Return whether the run has begun, or the command says what it begins with."""
+    return bool(command.source or given.scratch_dir) or Path(command.run_dir, "events.jsonl").exists()
 
 
 def _without_paths(given: argparse.Namespace, directory: str, has_model: bool, keeps_critic: bool) -> str:
@@ -141,9 +203,12 @@ def _without_paths(given: argparse.Namespace, directory: str, has_model: bool, k
         has_saved = tracked(checkpoints if role == "actor" else critic_directory(checkpoints)) is not None
         load = options.get("load") or ""
         begins_anew = not keeps_critic if role == "critic" else has_model
-        if (has_saved and not given.scratch_dir) or (begins_anew and _resumes(load, saves)):
+        is_typed = role == "actor" and "--load" in dict(options_in(typed_words))
+        if (has_saved and not given.scratch_dir) or (begins_anew and _resumes(load, saves)) or is_typed:
             options.pop("load", None)
-    if given.scratch_dir or "--dry-run" in sys.argv:
+        for name in load_options.NAMES if vars(given)["from"] else ():
+            options.pop(name, None)
+    if given.scratch_dir or {"--dry-run", "--debug-rollout-only"} & set(sys.argv):
         directory = temporary_directory()
     try:
         with needed_directory(RUN_DIR, directory):
@@ -170,6 +235,12 @@ def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
                 f"this would end the active run in {directory} without a save, because a launch script restarts Ray"
             )
             raise ConfigError([f"{problem} before it submits its job. First run `megatron-rollout stop {directory}`"])
+
+
+def save_nothing_without_trainer(args: argparse.Namespace) -> None:
+    """Keep --debug-rollout-only from overwriting the dataset positions of a run's checkpoints with its own."""
+    if view(args).debug_rollout_only and (args.run_dir or holds_checkpoints(view(args).save)) and not args.scratch_dir:
+        args.save_interval = None
 
 
 def check_save(args: argparse.Namespace) -> None:

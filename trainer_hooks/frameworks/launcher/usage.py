@@ -8,10 +8,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from megatron_rollout import __version__
+from trainer_hooks.frameworks.launcher.command_line import split_at_script
 from trainer_hooks.frameworks.options.args import RUN_DIR, add_launcher_arguments
 
 HELP_ALL = "--help-all"
-_SHOWN = f"""{RUN_DIR} --dry-run --num-trainer-cells --no-lean-steps --recovery-save-interval --rollout-backend
+_SHOWN = f"""{RUN_DIR} --from --dry-run --num-trainer-cells --no-lean-steps --recovery-save-interval --rollout-backend
     --rollout-python --true-on-policy"""
 
 
@@ -22,7 +23,8 @@ def is_launch_script(path: str) -> bool:
 
 def answer(framework: str, argv: Sequence[str]) -> bool:
     """If the command only asks for the version or for help, print that and return True."""
-    asks_for_help = {"--help", "-h"} & set(argv) and not (os.path.isfile(argv[0]) and is_launch_script(argv[0]))
+    scripts = filter(os.path.isfile, split_at_script(argv)[1][:1])
+    asks_for_help = {"--help", "-h"} & set(argv) and not any(map(is_launch_script, scripts))
     if asks_for_help:
         print(short_help(framework), end="")
     elif list(argv) == ["--version"]:
@@ -37,8 +39,8 @@ def short_help(framework: str) -> str:
     command = f"python -m trainer_hooks.{framework}"
     parser = argparse.ArgumentParser(
         prog=command,
-        usage=f"{command} TRAIN_SCRIPT.py {RUN_DIR} DIR [options of {framework}]",
-        description=f"Run an unchanged training script of {framework} with megatron-rollout.",
+        usage=f"{command} {RUN_DIR} DIR [your options] TRAIN_SCRIPT.py [the script's options]",
+        description=f"Run an unchanged training script of {framework} with megatron-rollout. Options before its name win.",
         epilog=f"The other options are in docs/reference/options.md. `{command} TRAIN_SCRIPT.py {HELP_ALL}` prints them "
         f"together with those of {framework}.",
         add_help=False,

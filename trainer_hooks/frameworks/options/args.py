@@ -45,6 +45,8 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         "cell, recovery saves, and lean steps and low-memory logprobs where they are safe"
     )
     add(RUN_DIR, str, run_dir, metavar="DIR")
+    branch = "Begin a new run with the newest checkpoint of another, or that of its rollout N. RUN may also be a --save"
+    add("--from", str, branch, dest="from_run", metavar="RUN[:N]")
     add("--dry-run", None, "Print what the launch would load, save and turn on, and exit")
     add_engine_arguments(parser, entry_point="launcher")
     add_cell_arguments(parser)

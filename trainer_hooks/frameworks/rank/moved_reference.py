@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch.nn import Module
 
 from megatron_rollout.runtime.directories import replacing
+from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.record import weights_part
 from trainer_hooks.frameworks.option_view import view
@@ -50,10 +51,12 @@ def saved_reference(args: Namespace, rollout: int, chunks: Sequence[Module], bac
         return backups["actor"]
     if (file := _file(view(args).load, rollout, chunks)).exists():
         return dict(torch.load(file, map_location="cpu", weights_only=True, mmap=True))
-    logger.warning(
-        "The reference model reverts to --ref-load until its next update, because the checkpoint holds none for this "
-        "layout. To keep it, resume from a rollout at whose end --ref-update-interval has updated it."
-    )
+    if file.parent.exists():
+        raise CheckpointDamaged(
+            f"{file.parent} holds the updated reference model for another model parallelism. Resume with the checkpoint's "
+            "until --ref-update-interval has updated it again, or delete that folder to return to --ref-load."
+        )
+    logger.warning("The checkpoint holds no reference model, so that is the one in --ref-load until its next update.")
     return {}
 
 

@@ -117,5 +117,6 @@ def _note_full_disk(args: Namespace, error: BaseException) -> None:
             elsewhere, more = "move --run-dir to", ""
         error.add_note(
             f"error: The disk of --save {full} is full. Free space there, or {elsewhere} another disk. The same "
-            f"command{more} then resumes from the last complete checkpoint."
+            f"command{more} then resumes from the last complete checkpoint. If the disk has room for only one "
+            "checkpoint, add --recovery-save-interval 0."
         )

@@ -37,9 +37,9 @@ def save_live_state(error: BaseException) -> LastSave:
     """
     if "actor" not in live_groups or (rollout := last_trained()) < 0:  # The run still has the state that it has loaded.
         return LastSave()
-    problem = "the disk of --save is full"  # Only then does a save return without its checkpoint.
     try:
         _save(live_groups["actor"], rollout, error)
+        problem = "; ".join(group.saver.failure for group in groups_in(rollout) if group.saver.failure)
     except KeyboardInterrupt:
         problem = CANCELLED
     except Exception as failure:

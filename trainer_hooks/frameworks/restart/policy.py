@@ -95,14 +95,12 @@ def decide(state: RestartState, failure: Failure, progress: Progress, max_restar
     if state.restarts >= limit:
         return end(used_up)
 
-    pause_minutes, allowed_rollback = 0, None
+    pause_minutes = 0
     if failure.is_in_start:
         pause_minutes = _PAUSES_MINUTES[min(state.restarts, len(_PAUSES_MINUTES) - 1)]
-        allowed_rollback = state.allowed_rollback
     following = replace(
         state,
         is_restart=True,
-        allowed_rollback=allowed_rollback,
         restarts=state.restarts + 1,
         checkpoint=checkpoint,
         reminder=state.reminder or _REMINDER.format(failure.description),

@@ -60,7 +60,7 @@ def grow() -> NoReturn:
     """Restart a run that had resumed on too few GPUs, so that it can use more. --max-run-restarts does not count this."""
     print("The run can use more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
     state = RestartState.current()
-    _replace_process(_command(state), replace(state, is_restart=True, allowed_rollback=None).variables())
+    _replace_process(_command(state), replace(state, is_restart=True).variables())
 
 
 def _command(state: RestartState) -> list[str]:

@@ -1,0 +1,200 @@
+"""Going back, branching, changing options and exporting, from the command line to the files that a run leaves."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from launched_runs import Launched
+from saving_runs import Script, rollouts_in, weights_in
+
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints.directories import SCRIPT_TRACKER, path_of, position_file, tracked
+from trainer_hooks.frameworks.restart_state import RestartState
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def finished(more=""):
+    """Return a script whose run A has the checkpoints 1, 3 and 5."""
+    script = Launched(more)
+    script.launch("--run-dir A train.py ...")
+    return script
+
+
+def files():
+    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
+def refuses(script, command, message):
+    before = files()
+    with pytest.raises(ConfigError, match=message):
+        script.launch(command)
+    assert files() == before
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("train.py --run-dir A --num-rollout 0 --ckpt-step 1 ...", "--num-rollout 0 stands beside .* --num-rollout 6"),
+        ("train.py --lr=2 --run-dir A ...", "--lr 2 stands beside --run-dir, but a later --lr 1 "),
+        ("train.py --run-dir B --load A/checkpoints --ckpt-step 3 ...", "--load A/checkpoints stands beside"),
+        ("train.py --run-dir B ... --load A --ckpt-step 3", r"holds no model .* replace it by --from A\[:N\]"),
+        ("train.py --run-dir B ... --load A/checkpoint", "--load A/checkpoint holds no model"),
+        ("train.py --run-dir B ... --load A/checkpoints/iter_0000003", "iter_0000003 holds no model"),
+        ("--run-dir B --load typo train.py ...", "--load typo holds no model"),
+        ("--run-dir B train.py --ref-load initial --load A --save own", "--load A holds no model"),
+        ("--run-dir B --ckpt-step 3 train.py ...", "--ckpt-step 3 selects no checkpoint in initial"),
+        ("--run-dir B --load A/checkpoints --ckpt-step 2 train.py ...", "--ckpt-step 2 selects no checkpoint"),
+        ("--run-dir B --load A/checkpoints --ckpt-step 0 train.py ...", "--ckpt-step 0 selects no checkpoint"),
+        ("--run-dir A --num-rollout 0 --ckpt-step 2 train.py ...", "--ckpt-step 2 selects no checkpoint"),
+        ("--run-dir B --from A:2 train.py ...", "those of the rollouts 1, 3, 5"),
+        ("--run-dir B --from A:x train.py ...", "N in RUN:N must be the number of a rollout"),
+        ("--run-dir B --from A --ckpt-step 3 train.py ...", "leave out --ckpt-step"),
+        ("--run-dir B --from A --use-critic train.py ...", "has no checkpoint of a critic"),
+        ("--run-dir B --save elsewhere train.py ...", "leave out --save elsewhere"),
+        ("--from A train.py ...", "add --run-dir NEW_DIR"),
+        ("--run-dir A --from A:1 train.py ...", "with which the run did not begin"),
+        ("--run-dir A --ckpt-step 1 train.py ...", "no launch goes back in place.* --run-dir NEW_DIR --from A:1"),
+        ("--run-dir A --ckpt-step 3 --save-hf best train.py ...", "--from A:3"),
+        ("--run-dir A --lr 2 train.py ...", r"no effect: --lr 1 \(now 2\). Pass a new --run-dir"),
+    ],
+)
+def test_a_command_that_would_load_or_overwrite_something_else_is_refused(command, message):
+    refuses(finished("--lr 1"), command, message)
+
+
+def test_options_before_the_script_win():
+    script = finished("--lr 1")
+    before = files()
+    script.launch("--run-dir A --num-rollout 0 --ckpt-step 1 train.py ...")
+    assert script.plan["Trains"] == "nothing" and script.plan["Loads"].endswith("iter_0000001") and files() == before
+    assert script.launch("--run-dir A --num-rollout 8 --lr 2 train.py ...") == [5] and script.args.lr == "2"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "train.py --run-dir A ... --num-rollout 8",
+        "train.py --run-dir A --num-rollout 8 ... --num-rollout 8",
+        "train.py ... --run-dir A --num-rollout 8",
+    ],
+)
+def test_the_earlier_form_still_works(command):
+    script = finished()
+    assert script.launch(command) == [5] and tracked("A/checkpoints") == 7
+
+
+@pytest.mark.parametrize("more", ["--load later --save own", "--load empty --save own", "--load own --save own", ""])
+def test_a_scripts_load_that_holds_nothing_yet_starts(more):
+    Path("empty").mkdir()
+    assert Launched().launch(f"--run-dir A train.py --ref-load initial {more}", 1) == [None]
+
+
+@pytest.mark.parametrize(
+    "branch",
+    [
+        "--run-dir B --from A:3 train.py ...",
+        "--run-dir B --from A/checkpoints:3 train.py ... --finetune --no-load-optim --start-rollout-id 0",
+        "train.py --run-dir B --from A:3 ... --critic-load initial",
+        "train.py --run-dir A ... --run-dir B --load A/checkpoints --ckpt-step 3",
+    ],
+)
+@pytest.mark.parametrize("roles", [1, 2])
+def test_a_branch_has_both_roles_and_the_position_and_later_resumes_itself(branch, roles):
+    script = finished("--use-critic" * (roles == 2))
+    parent = files()
+    for _ in range(2):  # The first launch ends before it has saved.
+        assert script.launch(branch, 1) == [3] * roles and (script.first, script.position_launch) == (4, 1)
+    assert not script.args.no_load_optim and "Changes" not in script.plan
+    assert script.trainers.get("critic", script.trainers["actor"]).args.load.endswith("_critic") == (roles == 2)
+    script.launch(branch)
+    assert parent.items() <= files().items() and weights_in("B/checkpoints", 5)[:8] == weights_in("A/checkpoints", 3)
+    shutil.rmtree("A")
+    assert script.launch(f"--num-rollout 8 {branch}") == [5] * roles and not script.args.no_load_optim
+
+
+def test_a_branch_can_begin_after_rollout_0_and_cannot_be_moved_later():
+    script = finished("--save-interval 1")
+    assert script.launch("--run-dir B --from A:0 train.py ...", 1) == [0]
+    refuses(script, "--run-dir B --from A:2 train.py ...", "with which the run did not begin; leave it out")
+    assert script.launch("--run-dir B train.py ...", 0) == [1]
+
+
+def test_a_restart_returns_to_the_checkpoint_that_was_the_newest(monkeypatch):
+    script = Launched()
+    script.launch("--run-dir A train.py ...", 2)
+    assert script.launch("--run-dir B --from A train.py ...", 1) == [1]
+    state = RestartState.current()
+    script.launch("--run-dir A train.py ...")
+    monkeypatch.setenv(*RestartState(is_restart=True, initial_weights=state.initial_weights).variables().popitem())
+    assert script.launch("--run-dir B --from A train.py ...", 0) == [1]
+
+
+def test_a_branch_needs_its_dataset_position_and_keeps_its_own_checkpoints():
+    script = finished()
+    position_file("A/checkpoints", 3).unlink()
+    refuses(script, "--run-dir B --from A:3 train.py ...", "lacks its dataset position")
+    script.launch("--run-dir B --from A:1 train.py ...")
+    shutil.rmtree("B/checkpoints")
+    refuses(script, "--run-dir B --from A:1 train.py ...", "has saved .*B/checkpoints/iter_0000005, but cannot find it")
+
+
+@pytest.mark.parametrize(
+    ("choice", "loaded"), [("--from own", 3), ("--load own", 3), ("--save A/checkpoints", 3), ("--load=", None)]
+)
+@pytest.mark.parametrize("form", ["--run-dir A {} train.py ...", "train.py --run-dir A ... {}"])
+def test_a_script_whose_own_run_is_under_way_needs_a_choice(choice, loaded, form):
+    Script(".", load="own", save="own").run_alone(4)
+    script = Launched()
+    refuses(script, form.format(""), "own run is under way in own.* add --from own.* add --load=")
+    assert script.launch(form.format(choice), 2) == [loaded]
+    assert script.launch(form.format(""), 0) == [(loaded or -1) + 2]
+
+
+def test_the_plan_lists_every_change_and_no_key():
+    script = Launched("--lr 1 --prompt-data a --rm-url http://me:first@a/score --wandb-key first")
+    script.launch("--run-dir A train.py ...", 2)
+    script.launch("--run-dir A --prompt-data b --rm-url http://me:second@b/score --wandb-key second train.py ...", 2)
+    assert script.plan["Changes"] == (
+        "--prompt-data a (now b), --rm-url http://(hidden)@a/score (now http://(hidden)@b/score). "
+        "The new dataset goes on at the old one's position"
+    )
+    assert not [path for path, content in files().items() if b"first" in content or b"second@" in content]
+
+
+@pytest.mark.parametrize("template", ["hf/{rollout_id}", "hf"])
+def test_each_run_of_a_script_exports_into_its_own_directory(template):
+    script = finished(f"--save-hf {template}")
+    script.launch("--run-dir B --from A:1 train.py ...")
+    exports = [Path(run, template.format(rollout_id=5), "model.safetensors").read_text() for run in "AB"]
+    assert exports == ["1", "2"] and not Path("hf").exists()
+
+
+@pytest.mark.parametrize("template", ["hf/{rollout_id}", "hf"])
+def test_a_run_that_has_only_named_a_path_does_not_own_its_branchs_export(template):
+    script = Launched(f"--save-hf {template} --save-interval 6 --recovery-save-interval 1")
+    script.launch("train.py --run-dir A ...", 4)
+    script.launch("train.py --run-dir B --from A ...")
+    refuses(script, "train.py --run-dir A ...", "which this run has not exported")
+
+
+def test_an_export_that_appears_after_the_launch_is_kept():
+    script = Launched("--save-hf hf/{rollout_id}")
+
+    def export(rollout):
+        if rollout == 2:
+            Path("hf/3").mkdir()
+            Path("hf/3/model.safetensors").write_text("other")
+
+    script.before_generation = export
+    script.launch("train.py --run-dir A ...")
+    assert [Path(f"hf/{name}/model.safetensors").read_text() for name in ("3", "3.1")] == ["1", "other"]
+
+
+def test_a_file_names_the_scripts_last_checkpoint():
+    Launched("--recovery-save-interval 1").launch("--run-dir A train.py ...", 3)
+    assert (Path("A/checkpoints", SCRIPT_TRACKER).read_text(), tracked("A/checkpoints")) == ("1", 2)
+    assert rollouts_in("A/checkpoints") == [1, 2] and path_of("A/checkpoints", 2).is_dir()

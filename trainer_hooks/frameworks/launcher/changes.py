@@ -1,0 +1,107 @@
+"""Compare a launch's options with those of the checkpoint that it continues, and refuse the changes that would do harm."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from argparse import Namespace
+from collections.abc import Mapping
+from typing import Any
+
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints import adapters
+from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_same_directory, path_of
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
+from trainer_hooks.frameworks.checkpoints.load_options import NAMES
+from trainer_hooks.frameworks.checkpoints.refusals import new_directories
+from trainer_hooks.frameworks.checkpoints.resume import Start
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.credentials import without_credentials
+from trainer_hooks.frameworks.launcher.command_line import options_in
+from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.options.args import RUN_DIR
+from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
+
+#: Other lines of the plan say what a launch loads and where it saves. The roles' file counts through their options.
+_NOT_COMPARED = (
+    *NAMES,
+    *("critic_load", "critic_save", "save", "run_dir", "output_dir", "from_run", "dry_run", "megatron_config_path"),
+    SETTINGS,
+)
+#: The plugin replaces these after parsing, so the options in a checkpoint up to 0.7.0 do not show what was given.
+_REPLACED = """data_source_path custom_megatron_init_path custom_rollout_log_function_path custom_tis_function_path
+    custom_eval_rollout_log_function_path save_hf save_retain_interval async_save save_debug_train_data
+    actor_num_nodes actor_num_gpus_per_node"""
+#: A finished run may be repeated with other values of the options that begin so.
+_AFTER_THE_END = ("--save-hf", "--num-rollout", "--num-epoch", "--wandb-", "--eval-")
+
+
+def record_options(args: Namespace) -> None:
+    """Keep each role's options for its checkpoints. Call this before the plugin or a resume changes `args`."""
+    Settings(args).parsed_options = {role: _described(vars(own)) for role, own in options_by_role(args).items()}
+
+
+def _described(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the text of each option by its flag, without credentials, and without objects that print their address."""
+    texts = {name: str(value) for name, value in without_credentials(options).items() if name not in _NOT_COMPARED}
+    return {f"--{name.replace('_', '-')}": text for name, text in texts.items() if " at 0x" not in text}
+
+
+def changed_options(roles: Mapping[str, Namespace]) -> list[str]:
+    """Describe each option in which a role differs from the checkpoint that it loads."""
+    changes: list[str] = []
+    for role, args in roles.items():
+        if (rollout := loaded_rollout(args)) is not None:
+            saved, present = _comparable(role, args, rollout)
+            names = sorted(name for name in saved if present.get(name, saved[name]) != saved[name])
+            of_role = (f"{name} {saved[name]} (now {present[name]})" for name in names)
+            changes += [text + " for the critic" * (role == "critic") for text in of_role if text not in changes]
+    return changes
+
+
+def _comparable(role: str, args: Namespace, rollout: int) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+    """Return the options of a role's checkpoint, and the present ones in the same form."""
+    directory, present = view(args).load, Settings(args).parsed_options.get(role, {})
+    if holds_adapter(directory, rollout):
+        with contextlib.suppress(OSError, ValueError):  # The adapter explains a damaged manifest.
+            manifest = adapters.read_manifest(path_of(directory, rollout))
+            if "options" in manifest:
+                return manifest["options"], present
+            return manifest.get("optimizer", {}), describe_optimizer(args)
+    if (options := saved_options(directory, rollout)) is None:
+        return {}, {}
+    if recorded := Settings(options).parsed_options.get(role):
+        return recorded, present
+    # Without a record, there are only the options as the ranks have left them. They have derived many that were not given.
+    given = {flag for flag, _ in options_in(sys.argv[1:])} - _described(dict.fromkeys(_REPLACED.split())).keys()
+    saved = {flag: text for flag, text in _described(vars(options)).items() if flag in given}
+    return (
+        (saved | describe_optimizer(options), {**present} | describe_optimizer(args)) if role == "actor" else ({}, {})
+    )
+
+
+def check_finished(args: Namespace, start: Start, changes: list[str]) -> None:
+    """Raise ConfigError if a launch with other options would train nothing, and pass off the earlier result as its own."""
+    changes = [change for change in changes if not change.startswith(_AFTER_THE_END)]
+    if changes and start.is_finished and not RestartState.current().is_restart:
+        actor = view(start.roles["actor"])
+        raise ConfigError(
+            [
+                f"{path_of(actor.load, start.first_rollout - 1)} leaves none of --num-rollout {actor.num_rollout} to "
+                f"train, so these changes would have no effect: {', '.join(changes)}. Pass {new_directories(args)} for "
+                "another experiment, or raise --num-rollout to go on."
+            ]
+        )
+
+
+def check_reference(start: Start) -> None:
+    """Raise ConfigError if a resume without cells would lose the updates that --ref-update-interval has made."""
+    actor = view(start.roles["actor"])
+    rollout, interval = loaded_rollout(start.roles["actor"]), actor.ref_update_interval
+    is_used = (actor.use_kl_loss or actor.kl_coef) and actor.num_rollout != 0 and not start.is_finished
+    reverts = is_same_directory(actor.load, actor.save) and not is_same_directory(actor.ref_load, actor.load)
+    if is_used and reverts and interval and rollout is not None and rollout + 1 >= interval:
+        problem = f"--ref-update-interval {interval} has updated the reference model, which only trainer cells restore"
+        remedy = f"Pass {RUN_DIR} NEW_DIR --from {actor.load}, or take the actor for it with --ref-load {actor.load}"
+        raise ConfigError([f"{problem}. {remedy}."])
