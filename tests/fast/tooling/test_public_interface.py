@@ -69,7 +69,7 @@ def test_each_command_runs_its_documented_module(command):
     spec = importlib.util.find_spec(module)
     if spec.submodule_search_locations:
         spec = importlib.util.find_spec(f"{module}.__main__")
-    assert 'if __name__ == "__main__":' in Path(spec.origin).read_text()
+    assert 'if __name__ == "__main__"' in Path(spec.origin).read_text()
 
 
 def test_the_installed_scripts_exist():

@@ -25,7 +25,10 @@ _UPDATES = ("update_weights_from_tensor", "update_weights_from_distributed")
 
 def keep_draft_model(args: Namespace, *owners: Target) -> None:
     """Make the servers that these actors start update only the policy, unless the draft model is its MTP head."""
-    if view(args)["sglang_speculative_draft_model_path"] in (None, args.hf_checkpoint) or args.enable_mtp_training:
+    if (
+        view(args)["sglang_speculative_draft_model_path"] in (None, view(args).hf_checkpoint)
+        or args.enable_mtp_training
+    ):
         return
     if args.update_weight_transport == "disk":
         logger.warning(
