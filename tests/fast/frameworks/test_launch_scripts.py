@@ -19,7 +19,7 @@ def run_script(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.miles"])
     monkeypatch.setattr("trainer_hooks.frameworks.launcher.launch.exit_if_driver", lambda: None)  # It would end pytest.
 
-    def run(text, returned):
+    def run(text, returned, before=(), after=()):
         def exec_command(command):
             raise subprocess.CalledProcessError(returned, ["bash", "-c", command])
 
@@ -28,7 +28,7 @@ def run_script(tmp_path, monkeypatch):
         monkeypatch.setitem(sys.modules, "commands", commands)
         (tmp_path / "run.py").write_text(f"import subprocess, commands\n{text}\n")
         framework = faked(MILES, targets=table(exec_command=Target("commands", "exec_command")))
-        launch(framework, [str(tmp_path / "run.py")])
+        launch(framework, [*before, str(tmp_path / "run.py"), *after])
         return commands
 
     return run
@@ -51,3 +51,9 @@ def test_a_script_can_handle_the_failure_of_its_job(run_script):
         "try: commands.execute_train()\nexcept subprocess.CalledProcessError as error: commands.seen = error.returncode"
     )
     assert run_script(text, 2).seen == 2
+
+
+def test_options_before_the_script_end_the_jobs_command(run_script):
+    text = "try: commands.execute_train()\nexcept subprocess.CalledProcessError as error: commands.seen = error.cmd[-1]"
+    job = run_script(text, 2, ["--no-load-optim", "--run-dir", "run"], ["--", "--lr", "1"]).seen
+    assert job.endswith("train.py --run-dir run --lr 1 --no-load-optim --run-dir run")

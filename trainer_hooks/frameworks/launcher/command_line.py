@@ -53,6 +53,12 @@ def options_in(words: Sequence[str]) -> list[Option]:
     return options[1:]
 
 
+def for_job(words: Sequence[str]) -> list[str]:
+    """Return the options that end the command of a Python launch script's job. They follow --run-dir, as the user's."""
+    run_dir = dict(options_in(words)).get(RUN_DIR)
+    return [RUN_DIR, *run_dir, *words] if run_dir and words[0] != RUN_DIR else list(words)
+
+
 def users_options() -> dict[str, list[str]]:
     """Return the values of the options before the script's name, and of those that follow a --run-dir after it.
 
