@@ -1,6 +1,9 @@
 """Saved and printed options hold no key, and keep the options that are only named like one."""
 
+from argparse import Namespace
+
 from trainer_hooks.frameworks.credentials import HIDDEN, without_credentials
+from trainer_hooks.frameworks.launcher.changes import record_options
 
 
 def test_credentials_are_hidden_by_name_in_urls_and_in_variables():
@@ -21,3 +24,9 @@ def test_other_options_stay():
         input_key="prompt", eos_token="</s>", calculate_per_token_loss=True, wandb_key=None, url="http://a/b@c"
     )
     assert without_credentials(given) == given
+
+
+def test_a_save_does_not_change_the_record_with_which_a_resume_compares():
+    record_options(args := Namespace(ssl_password=None, variables={"URL": "http://a/?key=b", "API_KEY": "c"}))
+    (record,) = vars(args).keys() - {"ssl_password", "variables"}
+    assert without_credentials(vars(args))[record] == vars(args)[record]

@@ -45,7 +45,8 @@ def record_options(args: Namespace) -> None:
 def _described(options: Mapping[str, Any]) -> dict[str, str]:
     """Return the text of each option by its flag, without credentials, and without objects that print their address."""
     texts = {name: str(value) for name, value in without_credentials(options).items() if name not in _NOT_COMPARED}
-    return {f"--{name.replace('_', '-')}": text for name, text in texts.items() if " at 0x" not in text}
+    by_flag = {f"--{name.replace('_', '-')}": text for name, text in texts.items() if " at 0x" not in text}
+    return without_credentials(by_flag)  # A save does that to the record too, in which even "None" is a value.
 
 
 def changed_options(roles: Mapping[str, Namespace]) -> list[str]:
