@@ -18,6 +18,7 @@ from trainer_hooks.frameworks.checkpoints.background import isolate_writer
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, path_of, track
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.credentials import without_credentials
 from trainer_hooks.frameworks.miles_0_2.hooks import plain, rank_options
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.rank.saving import SavingRank, options_off
@@ -53,7 +54,8 @@ class LoggedRank(SavingRank, MegatronTrainRayActor):
             """Save Miles' options and ours beside Megatron's, for a resume to compare."""
             state = original(*arguments, **options)
             if record := vars(rank_options).get("trainer_cell_record"):  # A load calls this function too.
-                state["args"] = Namespace(**plain(rank_options) | vars(state["args"]) | {"trainer_cell_record": record})
+                saved = without_credentials(plain(rank_options)) | vars(state["args"])
+                state["args"] = Namespace(**saved | {"trainer_cell_record": record})
             return state
 
         @WorkerTargets.save_checkpoint.wrapper()
