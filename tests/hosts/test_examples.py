@@ -115,7 +115,7 @@ def test_a_worker_that_is_removed_from_miles_router_loses_its_requests_to_anothe
 
     stack.begin("miles", Script())
     live = [tap.url for tap in stack.taps]
-    control = HttpRouter(SimpleNamespace(use_miles_router=True), stack.url, None, {}, lambda work: work())
+    control = HttpRouter(stack.args(use_miles_router=True), stack.url, None, {}, lambda work: work())
 
     async def run(silent):
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"

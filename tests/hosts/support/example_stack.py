@@ -166,7 +166,7 @@ class Stack:
         self.exits.callback(process.kill)
         threading.Thread(target=process.stdout.read, daemon=True).start()
         roles = {tap.url: "regular" for tap in self.taps}
-        self.control = HttpRouter(SimpleNamespace(), f"http://127.0.0.1:{self.port}", None, roles, lambda work: work())
+        self.control = HttpRouter(self.args(), f"http://127.0.0.1:{self.port}", None, roles, lambda work: work())
 
     def serve(self, app):
         """Run one of Miles' apps in a thread, and return its port."""
