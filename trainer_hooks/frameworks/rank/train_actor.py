@@ -36,6 +36,7 @@ from trainer_hooks.frameworks.options.zero_advantages import Obstacle, model_ski
 from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
+from trainer_hooks.frameworks.rank.mtp_metrics import mtp_sums
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
@@ -43,11 +44,6 @@ from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 from trainer_hooks.frameworks.stored_batch import without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 from trainer_hooks.samples.zero_advantages import means_of_trained
-
-#: The sums in Megatron's tracker of MTP metrics, with the loss first. Newer releases also count accepted tokens.
-_MTP_SUMS = ["values"]
-if hasattr(MTPLossLoggingHelper, "save_metrics_to_tracker"):
-    _MTP_SUMS = ["loss_values", "correct_values", "total_values"]
 
 
 class CriticValues:
@@ -362,9 +358,10 @@ class FrameworkRank(StatefulRank):
             means, *rest = answer
             answer = means_of_trained(means, skipped.trained_shares[step[1]]), *rest
         if view(self.args).enable_mtp_training and mpu.is_pipeline_last_stage(ignore_virtual=True):
-            sums = self._mtp_sums()
+            sums, is_per_token = mtp_sums(MTPLossLoggingHelper, get_model_config(self.model[0]))
             self.add_metrics(sums)
-            sums[0] *= self.part / self.num_cells  # The framework divides them by this cell's micro-batches.
+            if not is_per_token:  # The framework divides the loss by this cell's micro-batches.
+                sums[0] *= self.part / self.num_cells
         fault_point("after_step")
         self.applied = step  # Set last, so that a rank that fails during the step is healed.
         return answer
@@ -373,17 +370,8 @@ class FrameworkRank(StatefulRank):
         """Advance the data iterators past a skipped step."""
         for iterator in iterators:
             iterator.offset += num_microbatches
-        if view(
-            self.args
-        ).enable_mtp_training:  # The frameworks log the MTP loss even if this process has taken no step.
-            self._mtp_sums()
-
-    def _mtp_sums(self) -> list[torch.Tensor]:
-        """Return the sums in Megatron's tracker of MTP metrics. If the tracker is empty, fill it with zeros first."""
-        if not (tracker := MTPLossLoggingHelper.tracker):
-            for name in _MTP_SUMS:
-                tracker[name] = torch.zeros(view(self.args).mtp_num_layers, device=torch.cuda.current_device())
-        return [tracker[name] for name in _MTP_SUMS]
+        if view(self.args).enable_mtp_training:  # The frameworks log that loss even if this process has taken no step.
+            mtp_sums(MTPLossLoggingHelper, get_model_config(self.model[0]))
 
 
 def cell_actor(rank: type[FrameworkRank], host: type) -> type:
