@@ -28,7 +28,8 @@ NO_PATHS = """
     heterogeneous_layers_config_encoded_json hisparse_config kv_events_config memory_snapshot_path mm_process_config
     model_config_parser model_loader_extra_config modelexpress_config num_trainer_cells recovery_save_interval
     router_health_check_endpoint router_jwt_jwks_uri scratch_dir ssl_keyfile_password torchao_config use_session_server
-    uvicorn_access_log_exclude_prefixes
+    uvicorn_access_log_exclude_prefixes load_publish_endpoint moe_megakernel_backend_config radix_eviction_policy_config
+    rollout_queue_run_id rollout_session_id triton_autotune_config_invariant
 """
 #: Nothing reads the first, the second has become `output_dir` and `save`, and the others' trackers are turned off.
 UNUSED = ["file_storage_path", "run_dir", "mlflow_tracking_uri", "tb_project_name"]

@@ -54,7 +54,6 @@ def checkpoint(directory, latest="499"):
 
 def test_the_tables_list_real_options_and_each_once():
     known = {listed_name(name) for path in STORED.glob("options_*.txt") for name in path.read_text().split()}
-    known.add("rollout_data_dir")  # It is slime 0.4.0's, whose options cannot be stored because it does not run here.
     assert {*WRITTEN, *READ, *TURNED_OFF, *map(listed_name, OVERRIDE_FILES)} - known == set()
     assert not READ & WRITTEN.keys()
 
