@@ -138,6 +138,12 @@ class Adapter:
         """Convert an unwrapped model's whole parameters to Hugging Face's tensors, given a checkpoint's options."""
         raise NotImplementedError
 
+    # The prompts
+
+    def without_open_groups(self, source: type) -> type:
+        """Return a data source class like `source` that leaves the saving of its open groups to `KeepsOpenSamples`."""
+        return source
+
     # The servers
 
     def starts_servers(self, args: Namespace) -> bool:

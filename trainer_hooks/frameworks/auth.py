@@ -16,11 +16,12 @@ import httpx
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.settings import Settings
 
 NO_TOKEN = "none"
 #: The routes that rollout functions call on a server directly. Other requests, such as those to a reward model, must not
 #: receive the token.
-_DIRECT_ROUTES = ("/abort_request", "/v1/loads", "/get_load", "/flush_cache")
+_DIRECT_ROUTES = ("/abort_request", "/v1/loads", "/get_load", "/flush_cache", "/health_generate")
 
 
 def choose_token(args: Namespace) -> None:
@@ -32,6 +33,7 @@ def choose_token(args: Namespace) -> None:
         args.rollout_http_token = os.environ.get(TOKEN_VARIABLE) or NO_TOKEN
     elif args.rollout_http_token == "auto":
         args.rollout_http_token = secrets.token_urlsafe(32)
+        Settings(args).has_drawn_token = True
 
 
 def token_of(args: Namespace) -> str | None:

@@ -85,6 +85,8 @@ class Settings:
     #: The identities of the run's earlier drivers, by which `checkpoints/retention.py` knows its checkpoints.
     earlier_drivers: tuple[str, ...] = ()
     gpus_to_grow = 0
+    #: Whether the driver has drawn --rollout-http-token, so that it differs from launch to launch.
+    has_drawn_token = False
     #: Whether --num-rollout was given besides --num-epoch, which the frameworks then ignore.
     ignores_epochs = False
     #: Our functions that each train actor calls, as in `init_hooks.py`.

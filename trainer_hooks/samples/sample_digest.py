@@ -18,9 +18,12 @@ _GENERATION = (
     "rollout_stop_token_ids", "rollout_skip_special_tokens", "rollout_max_response_len", "rollout_max_context_len",
     "sglang_context_length", "use_rollout_routing_replay", "use_rollout_indexer_replay", "use_opd",
     "opd_log_prob_top_k", "opd_top_k_strategy", "custom_generate_function_path", "partial_rollout",
-    "mask_offpolicy_in_partial_rollout", "fully_async",
+    "mask_offpolicy_in_partial_rollout", "fully_async", "rollout_ignore_eos", "use_score_centering",
+    "score_centering_top_k",
 )  # fmt: skip
 _REWARDS = ("rm_type", "custom_rm_path", "group_rm", "reward_key", "rollout_sample_hook_path")
+#: The options that no sample can have had whose digest lacks them.
+_ADDED_OFF = ("rollout_ignore_eos", "use_score_centering")
 #: The values of an option that is off, as JSON text.
 _OFF = ("false", "0", "[]")
 
@@ -37,6 +40,8 @@ def sample_digest(args: Namespace, prompts: Iterable[Any] | None = None) -> dict
     digest = {name: _text(option(name)) for name in names}
     if not option("opd_log_prob_top_k"):  # The strategy then has a default, but no effect.
         del digest["opd_top_k_strategy"]
+    if not option("use_score_centering"):
+        del digest["score_centering_top_k"]
     if prompts is not None:
         content = hashlib.sha256()
         for record in prompts:
@@ -51,6 +56,7 @@ def changed_options(saved: Mapping[str, str], own: Mapping[str, str]) -> list[st
     An option that `saved` lacks, because an earlier release did not record it, counts as unchanged. So does one that
     is off now and was None then, because the framework has gained it in an upgrade.
     """
+    saved = dict.fromkeys(_ADDED_OFF, "null") | dict(saved)
     changed = [name for name, text in own.items() if saved.get(name, text) != text]
     return [f"--{name.replace('_', '-')}" for name in changed if not (saved[name] == "null" and own[name] in _OFF)]
 

@@ -316,6 +316,7 @@ def derived_in_slime(monkeypatch, **given):
     derived = {}
     monkeypatch.setattr(serving_cluster, "derive_actor", lambda target, derive: derived.update({target.name: derive}))
     plain = dict(rollout_external=False, num_trainer_cells=None, deterministic=False, flush_cache_interval=1)
+    plain |= dict(use_fault_tolerance=False)
     SLIME.use_servers(args := Namespace(**plain | given))
     return derived, args
 
@@ -333,7 +334,10 @@ def test_the_serving_cluster_starts_our_servers_while_the_manager_retries_stream
         base.__name__ for base in derived["ServingCluster"](type("Cluster", (), {})).__mro__
     ]
     monkeypatch.setattr(serving_cluster, "retry_streams", lambda: calls.append("retries"))
-    derived["RolloutManager"](type("Manager", (), {"__init__": lambda _: calls.append("loads the function")}))()
+    manager = derived["RolloutManager"](
+        type("Manager", (), {"__init__": lambda *_: calls.append("loads the function")})
+    )
+    manager(Namespace())
     assert calls == ["retries", "loads the function"]
 
 

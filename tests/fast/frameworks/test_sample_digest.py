@@ -24,3 +24,11 @@ TOP_K = GAINED | dict(opd_log_prob_top_k=4)
 )
 def test_an_option_that_an_upgrade_adds_is_no_change_while_it_is_off(saved, own, flags):
     assert changed_options(sample_digest(Namespace(**saved)), sample_digest(Namespace(**own))) == flags
+
+
+@pytest.mark.parametrize("is_on", [False, True])
+def test_samples_from_before_score_centering_lack_its_top_logprobs(is_on):
+    saved = sample_digest(Namespace())
+    del saved["use_score_centering"]
+    own = sample_digest(Namespace(use_score_centering=is_on, score_centering_top_k=8))
+    assert changed_options(saved, own) == ["--use-score-centering"] * is_on

@@ -27,6 +27,10 @@ def create_training_models():
     """Stand for the function that completes the framework's start."""
 
 
+def training_recovery_enabled(args):
+    return False
+
+
 def table(base=Targets, **rows):
     """Return a table with these rows. Those of `base` are no longer needed by any feature."""
     inherited = {name: getattr(base, name) for name in dir(base) if not name.startswith("_")}
@@ -38,6 +42,7 @@ def table(base=Targets, **rows):
         "complete_start": Target(__name__, "create_training_models"),
         "validate_args": Target(__name__, "validate_args"),
         "allocate_train_group": Target(__name__, "allocate_train_group"),
+        "recovery_enabled": Target(__name__, "training_recovery_enabled"),
     }
     return type("FakeTargets", (Targets,), unneeded | own | rows)
 

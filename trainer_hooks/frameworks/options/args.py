@@ -33,7 +33,7 @@ RUN_DIR = "--run-dir"
 TRUST_STEP = "--trust-training-step"
 
 #: The --sglang-* options that the frameworks read themselves.
-_READ_BY_FRAMEWORKS = ("config", "server-concurrency", "router-")
+_READ_BY_FRAMEWORKS = ("config", "python-executable", "server-concurrency", "router-")
 _MAY_ASK_FOR_CELLS = (CELLS, "--ft-components")
 
 

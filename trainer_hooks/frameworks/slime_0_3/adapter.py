@@ -41,9 +41,10 @@ class _OlderAdapter(SlimeAdapter):
         adapt_options(args)
         derive_actor(self.targets.manager, lambda base: with_megatron_servers(with_watch(base)))
         if args.use_fault_tolerance:
-            from trainer_hooks.frameworks.slime_0_3.update_retry import use_update_retries
+            from trainer_hooks.frameworks.slime_0_3.cells import OlderRetryingGroup
+            from trainer_hooks.frameworks.slime_0_4.update_retry import use_update_retries
 
-            use_update_retries(args)
+            use_update_retries(args, OlderRetryingGroup)
 
     def use_sglang(self, args: Namespace) -> None:
         keep_draft_model(args, self.targets.manager)

@@ -1,4 +1,4 @@
-"""Trainer cells in slime v0.3.1, whose rollout manager splits the batches, and whose actor can keep an old policy."""
+"""The trainer in slime v0.3.1, whose rollout manager splits the batches, and whose actor can keep an old policy."""
 
 from __future__ import annotations
 
@@ -15,23 +15,35 @@ from trainer_hooks.frameworks.slime_0_4.batches import unsplit
 from trainer_hooks.frameworks.slime_0_4.cells import SlimeCells, install_cells
 from trainer_hooks.frameworks.slime_0_4.manager import CellManager
 from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.slime_0_4.update_retry import GuardedActor, RetryingGroup
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 
-def rotating_once(args: Namespace, is_retry: bool) -> AbstractContextManager[object]:
-    """Return a context for one attempt at a weight update, in which a retry does not rotate --keep-old-actor's backups."""
-    return patched(args, "keep_old_actor", args.keep_old_actor and not is_retry, reason="A retry keeps the old actor.")
+class _RotatesOnce:
+    args: Namespace
+
+    def update_attempt(self, is_retry: bool) -> AbstractContextManager[object]:
+        """Keep the retry of a weight update from rotating the backups of --keep-old-actor again."""
+        rotates = self.args.keep_old_actor and not is_retry
+        return patched(self.args, "keep_old_actor", rotates, reason="A retry keeps the old actor.")
 
 
-class _OlderRank(SlimeRank):
+class _OlderGuardedActor(_RotatesOnce, GuardedActor):
+    pass
+
+
+class OlderRetryingGroup(RetryingGroup):
+    """The train group of a run without cells."""
+
+    guard_class = _OlderGuardedActor
+
+
+class _OlderRank(_RotatesOnce, SlimeRank):
     def new_backups(self, weights: Callable[[], object]) -> Any:
         return slime_targets().backups.get().create(weights, None)
 
     def old_policy(self) -> AbstractContextManager[Any]:
         return patched(self.args, "keep_old_actor", True, reason="A retried rollout keeps its old logprobs.")
-
-    def update_attempt(self, is_retry: bool) -> AbstractContextManager[object]:
-        return rotating_once(self.args, is_retry)
 
 
 class _OlderCells(SlimeCells):

@@ -18,7 +18,6 @@ from trainer_hooks.frameworks.slime_0_4.draft_model import keep_draft_model
 from trainer_hooks.frameworks.slime_0_4.faults import FAULTS
 from trainer_hooks.frameworks.slime_0_4.rules import RULES
 from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets, SlimeTargets
-from trainer_hooks.frameworks.targets import Feature
 
 #: The options of features that slime does not have.
 _NEVER_IN_SLIME = """
@@ -124,20 +123,30 @@ class _ServingAdapter(SlimeAdapter):
     release = "slime v0.4.0"
     #: That release, and main of 2026-12-29.
     tested_commits = ("0b0c277d5b4cc66efc3b6db269e2e5184e8f3b1e", "d07f0eb18a951beb0c6883d52d00d19fae854685")
-    targets = ServingTargets
+    targets: type[ServingTargets] = ServingTargets
     faults = FAULTS
-    refusals = dict.fromkeys((Feature.AHEAD, Feature.OPEN_SAMPLES), "the adapter for slime v0.4.0 does not have that")
     data_sources = ("slime.data.data_source.",)
     #: A Hugging Face model, or slime's pointer to a branch.
     model_files = ("config.json", "rollout/current.json")
 
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
-        parsed = parse()  # The script may ask for slime's restore plan too.
+        def unless_cells(original: Original, args: Namespace) -> bool:
+            """Keep slime from choosing checkpoint options for its own recovery, which a run with cells does not use."""
+            return args.num_trainer_cells is None and original(args)
+
+        with ExitStack() as patches:
+            self.targets.recovery_enabled.wrapper(patches)(unless_cells)
+            parsed = parse()  # The script may ask for slime's restore plan too.
         return parsed[0] if isinstance(parsed, tuple) else parsed, parsed
 
     def validated_options(self, given: Namespace, result: Any) -> Namespace:
         copied: Namespace = result[0]
         return copied
+
+    def without_open_groups(self, source: type) -> type:
+        from trainer_hooks.frameworks.slime_0_4.data_source import without_open_groups
+
+        return without_open_groups(source)
 
     def use_servers(self, args: Namespace) -> None:
         from trainer_hooks.frameworks.slime_0_4.serving_cluster import use_servers

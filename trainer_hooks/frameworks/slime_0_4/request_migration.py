@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
-import importlib.util
 import itertools
 import logging
 import random
@@ -27,12 +26,13 @@ from typing import TYPE_CHECKING, Any
 
 import httpx
 
-from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
+from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
 
 if TYPE_CHECKING:
     from slime.utils.types import Sample
@@ -47,6 +47,9 @@ _SAVE_S = 1.0
 _SAVE_PER_REQUEST_S = 5e-4
 #: As many attempts as slime's `post` makes, a second apart.
 _ATTEMPTS = 60
+_REPLAY = "use_rollout_routing_replay"
+#: Marks a sample that ends with a saved response. It may be continued in a later rollout.
+_LACKS_EXPERTS = "lacks_routed_experts"
 #: The sampling parameters that mean the same when a part of the response becomes prompt. Stop strings and penalties
 #: do not. A seed asks for samples that repeat, and a new prefill would round their logits differently.
 _CONTINUABLE = (
@@ -64,6 +67,8 @@ class _Request:
 
     rid: str = field(default_factory=lambda: uuid.uuid4().hex)
     migrating: bool = False
+    #: Whether it asks for the routed experts of all tokens, and not only for those of the new ones.
+    needs_all_experts: bool = False
     saved: asyncio.Future[PartialResponse] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     async def answer(self, call: Awaitable[Any]) -> object:
@@ -109,7 +114,7 @@ class RequestMigration:
         current: ContextVar[_Request | None] = ContextVar("request", default=None)
         apply_budgets()
 
-        @wrapper_of(sglang_rollout, "post")
+        @slime_targets().post.wrapper()
         async def post_with_id(
             post: Original, url: str, payload: dict[str, object], *more: object, **named: object
         ) -> Any:
@@ -118,11 +123,12 @@ class RequestMigration:
                 return await post(url, payload, *more, **named)
             self._running[request.rid] = request
             try:
-                return await request.answer(post(url, payload | {"rid": request.rid}, *more, **named))
+                added = {"rid": request.rid, **({"return_routed_experts": True} if request.needs_all_experts else {})}
+                return await request.answer(post(url, payload | added, *more, **named))
             finally:
                 del self._running[request.rid]
 
-        @wrapper_of(sglang_rollout, "generate", params=("args", "sample", "sampling_params"))
+        @slime_targets().generate.wrapper()
         async def across_servers(
             generate: Original, args: Namespace, sample: Sample, sampling_params: dict[str, Any]
         ) -> Any:
@@ -137,11 +143,15 @@ class RequestMigration:
             migrated = False
             with one_budget():
                 while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
-                    token = current.set(request := _Request())
+                    token = current.set(request := _Request(needs_all_experts=vars(sample).pop(_LACKS_EXPERTS, False)))
+                    # slime refuses to continue a response without its experts, so this request asks for them itself.
+                    options = Namespace(**vars(args) | {_REPLAY: False}) if request.needs_all_experts else args
                     try:
-                        sample = await generate(args, sample, dict(params) if migrated else sampling_params)
+                        sample = await generate(options, sample, dict(params) if migrated else sampling_params)
                     finally:
                         current.reset(token)
+                    if request.saved.done() and request.migrating and view(args)[_REPLAY]:
+                        vars(sample)[_LACKS_EXPERTS] = True
                     interrupted = request.migrating and sample.status == sample.Status.ABORTED
                     migrated |= interrupted
                     if state.aborted or not interrupted:
@@ -265,10 +275,8 @@ class RequestMigration:
 
 def retry_streams() -> None:
     """Make slime's streaming rollout, which bypasses the retries of `post`, restart a response whose stream breaks off."""
-    if not importlib.util.find_spec(module := "slime.rollout.sglang_streaming_rollout"):
-        return
 
-    @wrapper_of(module, "generate_streaming")
+    @slime_targets().generate_streaming.wrapper()
     async def whole(generate: Original, args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
         """Keep a dead server from failing the rollout."""
         sample.status = sample.Status.PENDING

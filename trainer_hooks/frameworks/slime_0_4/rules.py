@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from trainer_hooks.frameworks.options.rules import (
+    AHEAD,
     CELLS,
     LOW_MEMORY,
     ROLLOUTS,
+    TOKEN,
     Rule,
 )
 
@@ -14,6 +16,11 @@ RULES: dict[str, list[Rule]] = {
         Rule("--update-weight-mode", "Megatron servers do not accept weight deltas; use full", ("full",)),
         Rule("--update-weight-local-checkpoint-dir", "cells read from --update-weight-disk-dir itself; leave it out"),
         Rule("--update-weight-transport p2p", "it writes into SGLang's memory; use nccl"),
+        Rule("--sglang-python-executable", "it would start SGLang; name the servers' Python with --rollout-python"),
+    ],
+    AHEAD: [Rule("--rollout-data-transport straw", "its queue keeps the open samples itself; use object-store")],
+    TOKEN: [
+        Rule("--rollout-data-transport straw", f"the requests of its workers would lack {TOKEN}; use object-store")
     ],
     LOW_MEMORY: [
         Rule("--rollout-top-p", "the replay of top-p masks the logits; use 1", (1,)),

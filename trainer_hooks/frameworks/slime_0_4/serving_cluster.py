@@ -7,14 +7,24 @@ from __future__ import annotations
 
 import logging
 from argparse import Namespace
+from typing import Any
 
+import ray
+from ray.actor import ActorHandle
+
+from trainer_hooks.frameworks.admin_token import with_admin_token
+from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
-from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
+from trainer_hooks.frameworks.servers.manager import with_mixin
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime_0_4.request_migration import retry_streams
 from trainer_hooks.frameworks.slime_0_4.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets
+from trainer_hooks.frameworks.slime_0_4.watching import WatchingOwner
 
 logger = logging.getLogger(__name__)
+
+_TOKEN = "rollout_http_token"
 
 
 def use_servers(args: Namespace) -> None:
@@ -23,9 +33,16 @@ def use_servers(args: Namespace) -> None:
     _warn_about_prefix_cache(args)
     if args.rollout_external or args.num_trainer_cells is not None:
         derive_actor(ServingTargets.manager, with_megatron_servers)
-    else:
-        derive_actor(ServingTargets.manager, _with_stream_retries)
-        derive_actor(ServingTargets.serving_cluster, lambda base: with_megatron_servers(with_cluster_watch(base)))
+        return
+    derive_actor(ServingTargets.manager, lambda base: with_admin_token(with_mixin(_BorrowingManager, base)))
+    derive_actor(ServingTargets.serving_cluster, lambda base: with_megatron_servers(with_cluster_watch(base)))
+    if Settings(args).has_drawn_token and not args.rollout_session_id:
+        # slime may find the servers of a failed launch by a digest of all options.
+        args.rollout_session_id = ServingTargets.session_name.get()(Namespace(**vars(args) | {_TOKEN: None}))
+    if args.use_fault_tolerance:
+        from trainer_hooks.frameworks.slime_0_4.update_retry import use_update_retries
+
+        use_update_retries(args)
 
 
 def _warn_about_prefix_cache(args: Namespace) -> None:
@@ -39,15 +56,18 @@ def _warn_about_prefix_cache(args: Namespace) -> None:
         )
 
 
-def _with_stream_retries(manager: type) -> type:
-    """Derive a rollout manager class that retries broken streams. It runs the rollout functions but starts no servers."""
+class _BorrowingManager:
+    """A mixin for the rollout manager, which runs the rollout functions on the cluster's servers."""
 
-    class RetriesStreams(manager):
-        def __init__(self, *given: object, **named: object) -> None:
-            retry_streams()
-            super().__init__(*given, **named)
+    serving: ActorHandle
 
-    return RetriesStreams
+    def __init__(self, args: Namespace, *more: object, **named: object) -> None:
+        authorize_rollout_functions(args)
+        retry_streams()
+        super().__init__(args, *more, **named)  # type: ignore[call-arg]
+
+    def await_dead_engine(self) -> bool:
+        return bool(ray.get(self.serving.await_dead_engine.remote()))
 
 
 def with_cluster_watch(cluster: type) -> type:
@@ -55,10 +75,14 @@ def with_cluster_watch(cluster: type) -> type:
     return with_mixin(_WatchingCluster, cluster)
 
 
-class _WatchingCluster(WatchingManager):
+class _WatchingCluster(WatchingOwner):
     def _get_updatable_server(self) -> object:
         return self._updatable_server()  # type: ignore[attr-defined]
 
-    def recover_updatable_engines(self) -> object:
-        self._service.check()  # A server may have died since the last round.
-        return super().recover_updatable_engines()  # type: ignore[misc]
+    def attach_training(self, args: Namespace, *more: object, **named: object) -> Any:
+        """Make a launch that has drawn a token take that of the servers, which a failed launch may have left running."""
+        if Settings(args).has_drawn_token:
+            setattr(args, _TOKEN, getattr(self.args, _TOKEN))
+        deployment = super().attach_training(args, *more, **named)  # type: ignore[misc]
+        deployment.routers[_TOKEN] = getattr(args, _TOKEN)  # The driver copies these into its options.
+        return deployment

@@ -8,10 +8,12 @@ path, so that our supervisor replaces servers, and a stop frees all GPUs.
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
 import ray
+from slime.utils.http_utils import get
 
 from megatron_rollout.patches import Original, patch
 from trainer_hooks.frameworks.slime_0_4.batches import unsplit
@@ -24,11 +26,29 @@ class _OwningManager(CellManager):
     #: slime's own monitors are in `ServingCluster`.
     _health_monitors = ()
     batch_builder: object
+    data_source: Any
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         super().__init__(args, *more, **named)
         reason = "The driver splits batches among the live cells."
         patch(self.batch_builder, "split_by_dp", lambda batch: unsplit(self.args, batch), reason=reason)
+        ServingTargets.live_servers.replace(_listed_servers, reason="The supervisor alone edits the router's list.")
+        ServingTargets.asks_for_versions.replace(lambda args: False, reason="A dead server would fail the rollout.")
+
+    def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
+        if "fully_async" in self.args.rollout_function_path:  # slime's metrics of staleness need this.
+            self.weight_version = self._service.version or None
+        return super()._get_rollout_data(rollout_id)
+
+    def save(self, rollout_id: int) -> None:
+        """Do not wait for the running requests, as slime would. The position was saved when the rollout ended."""
+        self.data_source.save(rollout_id)
+
+
+async def _listed_servers(router_url: str, *, timeout: float) -> list[dict[str, Any]]:
+    """Return the router's servers without slime's probe, which would wait ten minutes for an unreachable one."""
+    workers: list[dict[str, Any]] = (await get(f"{router_url}/workers", timeout=timeout))["workers"]
+    return workers
 
 
 def use_trainer_cells(args: Namespace) -> None:

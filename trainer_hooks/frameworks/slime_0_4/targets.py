@@ -21,6 +21,7 @@ _ENGINE_GROUP = "slime.backends.sglang_utils.engine_group"
 _BATCHES = "slime.data.batch_builder"
 _METRICS = "slime.observability.train_metric_utils"
 _PLACEMENT = "slime.ray.placement_group"
+_SERVING = "slime.ray.serving"
 _GENERATION = "slime.rollout.sglang_rollout"
 _CONNECT = "connect_rollout_engines_from_distributed(args, group_name, rollout_engines)"
 
@@ -40,6 +41,7 @@ class SlimeTargets(Targets):
     train_group = Target(_PLACEMENT, "RayTrainGroup", CELLS)
     build_train_group = Target("slime.ray.actor_group", "RayTrainGroup.__init__(actor_cls)", CELLS)
     start_train_actors = Target("slime.ray.actor_group", "RayTrainGroup.create", CELLS)
+    reload_from_disk = Target("slime.ray.actor_group", "RayTrainGroup._reload_rollout_weights_from_disk")
 
     manager = Target(ROLLOUT, "RolloutManager", ROLLOUTS, CELLS)
     get_rollout_data = Target(ROLLOUT, "RolloutManager._get_rollout_data", CELLS)
@@ -55,10 +57,12 @@ class SlimeTargets(Targets):
     abort_server = Target("slime.backends.sglang_utils.server_control", "abort_server_until_idle(url)", ROLLOUTS, CELLS)
     generate_rollout = Target(_GENERATION, "generate_rollout", AHEAD)
     post = Target(_GENERATION, "post", ROLLOUTS, AHEAD)
+    generate = Target(_GENERATION, "generate(args, sample, sampling_params)", ROLLOUTS, AHEAD)
+    generate_streaming = Target("slime.rollout.sglang_streaming_rollout", "generate_streaming", ROLLOUTS)
     rollout_helpers = tuple(
         Target(_GENERATION, name, AHEAD)
         for name in (
-            *("generate", "generate_and_rm_group", "GenerateState", "get", "run", "call_dynamic_filter"),
+            *("generate_and_rm_group", "GenerateState", "get", "run", "call_dynamic_filter"),
             *("load_function", "MetricGatherer", "RolloutFnTrainOutput"),
         )
     )
@@ -121,9 +125,14 @@ class SlimeTargets(Targets):
 class ServingTargets(SlimeTargets):
     """The whole table, with the rows for score centering, `ServingCluster` and slime's own recovery."""
 
-    serving_cluster = Target("slime.ray.serving", "ServingCluster", ROLLOUTS)
     centering_terms = Target(_LOSS, "get_score_centering_terms(args, batch, logits)", LOW_MEMORY)
     top_logprobs = Target(_LOSS, "calculate_topk_log_probs(logits, token_ids)", LOW_MEMORY)
+    serving_cluster = Target(_SERVING, "ServingCluster", ROLLOUTS)
+    cluster_methods = tuple(
+        Target(_SERVING, f"ServingCluster.{name}", ROLLOUTS)
+        for name in ("attach_training(args)", "recover_updatable_engines", "_updatable_server", "dispose")
+    )
+    session_name = Target("slime.ray.training_recovery", "training_session_name(args)", ROLLOUTS)
     attach_manager = Target(_PLACEMENT, "_attach_rollout_manager", CELLS)
     create_placement_groups = Target(_PLACEMENT, "create_placement_groups", CELLS)
     placement_layout = Target(_PLACEMENT, "_get_placement_group_layout", CELLS)
@@ -131,6 +140,11 @@ class ServingTargets(SlimeTargets):
     close_startup = Target(_PLACEMENT, "RolloutStartup.close(failed)", CELLS)
     recovery_enabled = Target("slime.ray.training_recovery", "training_recovery_enabled", CELLS)
     group_recovery_enabled = Target("slime.ray.actor_group", "training_recovery_enabled", CELLS)
+    save_position = Target(ROLLOUT, "RolloutManager.save(rollout_id)", CELLS)
+    asks_for_versions = Target(ROLLOUT, "fully_async_metrics_enabled", CELLS)
+    live_servers = Target(_GENERATION, "get_live_router_workers(router_url)", CELLS)
+    source_state = Target("slime.data.data_source", "RolloutDataSource.state_dict", Feature.OPEN_SAMPLES, AHEAD)
+    discard_group = Target("slime.rollout.fully_async_rollout", "discard_rollout_group(group)", Feature.OPEN_SAMPLES)
 
 
 def slime_targets() -> type[SlimeTargets]:

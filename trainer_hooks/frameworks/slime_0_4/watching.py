@@ -22,9 +22,19 @@ def with_watch(manager: type) -> type:
     return with_mixin(_SlimeWatchingManager, manager)
 
 
-class _SlimeWatchingManager(WatchingManager):
-    """Watches slime's servers. Without trainer cells, slime's --use-fault-tolerance restarts them at a weight update."""
+class WatchingOwner(WatchingManager):
+    """A mixin for the actor that owns slime's servers. Without trainer cells, slime restarts them at a weight update."""
 
+    def recover_updatable_engines(self) -> object:
+        self._service.check()  # A server may have died since the last round.
+        return super().recover_updatable_engines()  # type: ignore[misc]
+
+    def await_dead_engine(self) -> bool:
+        """After a failed weight update, wait briefly and return whether slime has a server to restart."""
+        return wait_until(lambda: not all(server.handle for server in self._service.roster()), EXIT_S, 0.25)
+
+
+class _SlimeWatchingManager(WatchingOwner):
     rollout_id: int
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
@@ -32,14 +42,8 @@ class _SlimeWatchingManager(WatchingManager):
         super().__init__(args, *more, **named)
         _stop_aborting_dead_servers(self._service)
 
-    def recover_updatable_engines(self) -> None:
-        self._service.check()  # A server may have died since the last round.
-        super().recover_updatable_engines()  # type: ignore[misc]
-
     def await_dead_engine(self) -> bool:
-        """After a failed weight update, wait briefly and return whether slime has a server to restart."""
-        has_died = wait_until(lambda: not all(server.handle for server in self._service.roster()), EXIT_S, 0.25)
-        return has_died and self.rollout_id != -1  # slime restarts none before the first rollout.
+        return super().await_dead_engine() and self.rollout_id != -1  # It restarts none before the first rollout.
 
 
 def _stop_aborting_dead_servers(service: ServerService) -> None:

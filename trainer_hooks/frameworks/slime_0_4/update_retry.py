@@ -1,6 +1,6 @@
 """In slime without trainer cells, repeat a weight update in which a rollout server has died.
 
-With --use-fault-tolerance, slime restarts dead servers at the beginning of each update, and so also of the repeated one.
+slime restarts dead servers at the beginning of each update, and so also of the repeated one.
 """
 
 from __future__ import annotations
@@ -8,19 +8,20 @@ from __future__ import annotations
 import itertools
 from argparse import Namespace
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import ray
 from ray.actor import ActorHandle
-from slime.ray import actor_group, placement_group
+from slime.ray import actor_group
 
 from megatron_rollout.distributed.cross_world import survive_peer_failures
-from megatron_rollout.patches import Original, patch, require, wrapper_of
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
-from trainer_hooks.frameworks.slime_0_3.cells import rotating_once
 from trainer_hooks.frameworks.slime_0_4.actor import install_guard
+from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
 
 #: How many server deaths one weight update survives. slime has no restart budget that would bound the retries.
 _DEATHS = 2
@@ -46,12 +47,18 @@ class GuardedActor:
 
         return start
 
-    def update_weights(self) -> str:
-        """Run slime's update. Return the first failure of a server, or ""."""
+    def update_attempt(self, is_retry: bool) -> AbstractContextManager[object]:
+        """Return the context of one attempt at a weight update."""
+        return nullcontext()
+
+    def update_weights(self) -> None:
         self._guard.error = None
-        with rotating_once(self.args, self._repeats):
+        with self.update_attempt(self._repeats):
             self._repeats = False
             super().update_weights()  # type: ignore[misc]
+
+    def update_failure(self) -> str:
+        """Return the first failure of a server in the last update, or ""."""
         return "" if self._guard.error is None else first_line(self._guard.error)
 
     def repeat_update(self) -> None:
@@ -63,6 +70,7 @@ class GuardedActor:
 class RetryingGroup(actor_group.RayTrainGroup):
     """Replaces slime's `RayTrainGroup`."""
 
+    guard_class = GuardedActor
     _disk_weight_version: int
 
     def __init__(self, *args: object, actor_cls: type | None = None, **kwargs: object) -> None:
@@ -70,7 +78,7 @@ class RetryingGroup(actor_group.RayTrainGroup):
 
         if kwargs.get("role", "actor") == "actor":
             base = actor_cls or MegatronTrainRayActor
-            actor_cls = type(base.__name__, (GuardedActor, base), {})
+            actor_cls = type(base.__name__, (self.guard_class, base), {})
         super().__init__(*args, actor_cls=actor_cls, **kwargs)
 
     def update_weights(self) -> None:
@@ -91,7 +99,9 @@ class RetryingGroup(actor_group.RayTrainGroup):
 
     def _try_update(self) -> str:
         self._failure = ""
-        if failure := next(filter(None, super().update_weights() or ()), self._failure):
+        super().update_weights()
+        failures = ray.get([actor.update_failure.remote() for actor in self._actor_handlers])
+        if failure := next(filter(None, failures), self._failure):
             return failure
         engines, *_ = ray.get(self._rollout_manager.get_updatable_engines_and_lock.remote())
         try:
@@ -107,15 +117,11 @@ class RetryingGroup(actor_group.RayTrainGroup):
             self._failure = first_line(error)
 
 
-def use_update_retries(args: Namespace) -> None:
+def use_update_retries(args: Namespace, group: type[RetryingGroup] = RetryingGroup) -> None:
     """Make slime retry a weight update in which a server dies. Call this in the driver.
 
     It does nothing with trainer cells, --rollout-external, --release-train or --debug-rollout-only.
     """
     if not (args.num_trainer_cells or args.rollout_external or args.release_train or args.debug_rollout_only):
-        require(
-            actor_group.RayTrainGroup,
-            "_reload_rollout_weights_from_disk",
-            reason="A weight update from disk is repeated if a server dies in it.",
-        )
-        patch(placement_group, "RayTrainGroup", RetryingGroup, reason="Survive a server's death in a weight update.")
+        slime_targets().reload_from_disk.get()
+        slime_targets().train_group.replace(group, reason="Survive a server's death in a weight update.")
