@@ -33,7 +33,8 @@ import torch
 from tests.chaos.testbed import no_gpu  # noqa: F401
 
 # isort: split
-from slime.rollout import data_source, sglang_rollout
+from slime.data import data_source
+from slime.rollout import sglang_rollout
 from slime.utils import arguments
 
 from tests.chaos.testbed.job import make_job, options
@@ -118,6 +119,9 @@ class Servers:
     async def get(self, url: str) -> dict[str, Any]:
         return {"workers": [{"url": "server"}], "max_total_num_tokens": self.case.cache_tokens // self.case.servers}
 
+    async def live(self, router_url: str, **_: object) -> list[dict[str, str]]:
+        return [{"url": "server"}]
+
     async def post(self, url: str, body: dict[str, Any], **_: object) -> dict[str, Any]:
         case, ids, params = self.case, body["input_ids"], body["sampling_params"]
         prompt, seed = ids[:PROMPT_TOKENS], params["sampling_seed"]
@@ -193,6 +197,11 @@ def parse(job: Path, case: Namespace, ahead: int) -> Namespace:
             )
 
 
+async def _in_this_thread(function: Any, *arguments: object, **options: object) -> Any:
+    """Replace `asyncio.to_thread`, for which the virtual clock would not wait."""
+    return function(*arguments, **options)
+
+
 def run(job: Path, case: Namespace, ahead: int) -> dict[str, Any]:
     """Return the seconds of generation, the warnings about K, and `compare_lengths`."""
     clock, servers = VirtualClock(), Servers(case)
@@ -202,7 +211,8 @@ def run(job: Path, case: Namespace, ahead: int) -> dict[str, Any]:
         post=servers.post, get=servers.get, abort_servers_until_idle=servers.abort, run=loop.run_until_complete
     )
     with (
-        mock.patch.multiple(sglang_rollout, **fakes, tqdm=mock.Mock()),
+        mock.patch.multiple(sglang_rollout, **fakes, get_live_router_workers=servers.live, tqdm=mock.Mock()),
+        mock.patch.object(asyncio, "to_thread", _in_this_thread),
         mock.patch.object(logging.getLogger("trainer_hooks.samples.ahead"), "warning") as logged,
         warnings.catch_warnings(record=True, action="default") as warned,
     ):

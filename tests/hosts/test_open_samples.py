@@ -1,5 +1,6 @@
 """Resumes with the samples that were drawn and not trained, with the framework's own data source and fake servers."""
 
+import asyncio
 import inspect
 import logging
 import pickle
@@ -16,10 +17,13 @@ import numpy as np
 import pytest
 import torch
 from fake_rollouts import AHEAD, FILTERED, PARTIAL, Run, write_prompts
-from framework_modules import data_source_module
+from framework_modules import data_source_module, framework_module
 
+from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.testbed import no_gpu
 from trainer_hooks.frameworks.checkpoints import open_samples
+from trainer_hooks.frameworks.server_protocols import flattened
+from trainer_hooks.frameworks.settings import Settings
 
 pytestmark = pytest.mark.timeout(120)
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
@@ -103,7 +107,8 @@ NOT_IN_THE_DIGEST = """buffer_filter_path ci_test dump_details dynamic_sampling_
     load metadata_key miles_router_middleware_paths moe_router_topk multimodal_keys num_layers opd_top_k_strategy
     over_sampling_batch_size rollout_all_samples_process_path rollout_batch_size rollout_global_dataset
     rollout_max_prompt_len rollout_num_gpus rollout_num_gpus_per_engine rollout_sample_filter_path router_policy
-    save tool_key use_miles_router"""
+    save tool_key use_miles_router buffer_sort_by_staleness rollout_data_transport rollout_external
+    rollout_health_check_timeout score_centering_top_k"""
 
 
 def test_the_digest_has_every_other_option_that_the_framework_reads(start):
@@ -115,6 +120,69 @@ def test_the_digest_has_every_other_option_that_the_framework_reads(start):
         if not name.startswith(("eval_", "sglang_"))
     }
     assert read - run.source.rollouts.digest.keys() - set(NOT_IN_THE_DIGEST.split()) == set() and len(read) > 30
+
+
+def test_a_resume_gets_each_buffered_group_once(start):
+    first = start(PARTIAL)
+    first.servers.held = ("q01", "q07", "q12", "q15")
+    first.rollouts(2)
+    buffered = [(group[0].index, group[0].tokens) for group in first.source.buffer]
+    assert (
+        buffered and [(group[0].index, group[0].tokens) for group in start(PARTIAL).resume(1).source.buffer] == buffered
+    )
+
+
+async def one_straggler(args, sample, sampling_params):
+    while sample.group_index == 0 and not Path(args.save, "go").exists():
+        await asyncio.sleep(0.01)
+    return await framework_module("rollout.sglang_rollout").generate(args, sample, sampling_params)
+
+
+@pytest.mark.only("slime-v0.4.0", "slime-main")
+@pytest.mark.parametrize("is_first_alone", [False, True])
+def test_a_fully_asynchronous_rollout_loses_and_repeats_no_group(start, monkeypatch, is_first_alone):
+    """With the plugin, a save does not wait for the straggler. slime alone saves the groups that its worker has finished."""
+    module = framework_module("rollout.fully_async_rollout")
+    monkeypatch.setattr(module, "discard_rollout_group", module.discard_rollout_group)  # This undoes the patch.
+    more = f"""--rollout-function-path {module.__name__}.generate_rollout_fully_async --sglang-server-concurrency 16
+        --custom-generate-function-path {__name__}.one_straggler --dynamic-sampling-filter-path fake_rollouts.keeps_some"""
+
+    def launch(has_cells):
+        run = start(more)
+        if has_cells:
+            run.args.num_trainer_cells = 1
+            run.args.data_source_path = Settings(run.args).given_data_source_path or run.args.data_source_path
+            open_samples.keep_open_samples(run.args)
+            run.source = open_samples.data_source(run.args)
+        return run
+
+    def train(run, number):
+        samples = list(flattened(module.generate_rollout_fully_async(run.args, number, run.source).samples))
+        getattr(run.source, "release", list)(samples)
+        return [sample.group_index for sample in samples[::4]]
+
+    first = launch(not is_first_alone)
+    go = Path(first.args.save, "go")
+    if is_first_alone:
+        go.touch()
+    trained = train(first, 0) + train(first, 1)
+    assert wait_until(first.source.consumers["fully_async"].queue_size, 60, 0.01)
+    first.source.save(1)
+    getattr(first.source, "finish_save", list)()
+    go.touch()
+    first.source.close()
+    assert (0 in trained) == is_first_alone
+
+    (second := launch(True).resume(1)).source.save(1)
+    second.source.finish_save()
+    last = launch(True).resume(1)
+    assert not {group[0].group_index for group in last.source.buffer} & set(trained)
+    dropped = set(range(min(trained[4:]))) - {0, *trained}
+    assert dropped and not dropped & {group[0].group_index for group in last.source.buffer}
+    trained += [index for number in range(2, 6) for index in train(last, number)]
+    last.source.close()
+    passing = [index for index in range(first.source.sample_group_index) if index % 5 in (0, 3)]
+    assert len(set(trained)) == len(trained) and set(passing) <= set(trained)
 
 
 def test_saving_neither_copies_the_replayed_experts_nor_waits_for_the_disk(start, monkeypatch):

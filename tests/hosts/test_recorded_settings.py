@@ -18,7 +18,8 @@ from trainer_hooks.frameworks.launcher.launch import install
 SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-gpus-per-node 8 --rollout-num-gpus 32
     --rollout-num-gpus-per-engine 4 --sglang-enable-dp-attention --sglang-dp-size 2 --sglang-mem-fraction-static 0.7
     --sglang-max-total-tokens 64k --router-cache-threshold 0.6 --rollout-temperature 0.8 --rollout-batch-size 4
-    --over-sampling-batch-size 8 --sglang-server-concurrency 64 --num-gpus-per-node 8"""
+    --over-sampling-batch-size 8 --sglang-server-concurrency 64 --num-gpus-per-node 8
+    --tensor-model-parallel-size 2 --pipeline-model-parallel-size 2"""
 ROUTING = {"slime": "--router-policy manual", "miles": "--use-session-server"}
 #: What only training needs, or says where a server is.
 SERVER_OWN = """random_seed host port nccl_port dist_init_addr base_gpu_id enable_memory_saver

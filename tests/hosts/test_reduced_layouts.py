@@ -3,10 +3,12 @@
 import itertools
 from argparse import Namespace
 from concurrent.futures import Future
+from importlib import import_module
 from types import SimpleNamespace
 
 import pytest
 import ray
+from installed_framework import installed
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.restart.resize import Size, sizes
@@ -18,10 +20,12 @@ NODE = 8
 def allocate(monkeypatch):
     monkeypatch.setattr(ray, "get", Future.result)
     if FRAMEWORK == "slime":
-        from slime.ray.rollout import _allocate_rollout_engine_addr_and_ports_normal as allocate
-    else:
-        from miles.ray.rollout.addr_allocator import allocate_rollout_engine_addr_and_ports_normal as allocate
-    return allocate
+        return import_module(
+            installed().adapter.targets.start_engines.module
+        )._allocate_rollout_engine_addr_and_ports_normal
+    from miles.ray.rollout.addr_allocator import allocate_rollout_engine_addr_and_ports_normal
+
+    return allocate_rollout_engine_addr_and_ports_normal
 
 
 def engine_on(node):

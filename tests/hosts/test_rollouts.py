@@ -11,6 +11,7 @@ import random
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from copy import copy
 from datetime import timedelta
 from pathlib import Path
 from statistics import fmean
@@ -22,6 +23,7 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
+from fake_rollouts import parsed
 from framework_runs import (
     LIMIT_S,
     PYTHON,
@@ -181,7 +183,7 @@ async def reward_of_experts(args: Any, sample: Any) -> int:
     return random.randint(0, 1)
 
 
-@pytest.mark.only("slime")
+@pytest.mark.only("slime-v0.3.1")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None:
     """Run slime's `train_async.py` with an MoE model and routing replay.
@@ -256,8 +258,8 @@ def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> 
           - {name: reference, server_groups: [{worker_type: regular, num_gpus: 1, overrides: {context_length: 64}}]}
           - {name: wide, server_groups: [{worker_type: regular, num_gpus: 2, overrides: {dp_size: 2, ep-size: 2}}]}
     """)
-    args = SimpleNamespace(hf_checkpoint=str(dense / "hf"), update_weight_mode="full", sglang_config=str(config))
-    args.colocate, args.rollout_num_gpus_per_engine = True, 1
+    args = copy(parsed(dense, ""))
+    args.colocate, args.sglang_config = True, str(config)
     assert [line.split(": ")[1:3] for line in problems(args)] == [
         ["actor", "worker_type prefill"],
         ["actor", "worker_type decode"],

@@ -18,6 +18,7 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
+from trainer_hooks.frameworks.option_view import Options as ViewedOptions
 from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples, filler_rows, with_filler, without_filler_reward
 
@@ -28,7 +29,16 @@ MODEL = dict(
     v_head_dim=16, multi_latent_attention=False,
 )  # fmt: skip
 #: The other options that the frameworks read on the way from samples to steps. Cells reject their other values.
-NOT_DRAWN = {"multi_lora", "rollout_data_transport"}
+NOT_DRAWN = {"multi_lora"}
+#: Those that add columns to a batch, and do not change its steps.
+NOT_DRAWN |= {"use_rollout_routing_replay", "use_score_centering"}
+
+
+def completed(args):
+    """Return a copy of the options in which all others that the plugin reads are off."""
+    return SimpleNamespace(
+        **dict.fromkeys(ViewedOptions.__annotations__) | {"pipeline_model_parallel_size": 1} | vars(args)
+    )
 
 
 def cells_without_actors(args, config):
@@ -39,7 +49,7 @@ def cells_without_actors(args, config):
             return schedule_cell(build, args, config, batch[STORED], steps)
 
     cells = Cells.__new__(Cells)
-    cells.args = args
+    cells.args = completed(args)
     cells._config = config
     return cells
 
@@ -130,6 +140,8 @@ def draw_options(rng, ranks):
     args.balance_by_flops = args.use_dynamic_batch_size and rng.random() < 0.3
     args.use_dynamic_global_batch_size = FRAMEWORK == "miles" and args.use_dynamic_batch_size and rng.random() < 0.4
     vars(args).update(advantage_estimator="grpo", rewards_normalization=False, reward_key=None, qkv_format="thd")
+    args.custom_reward_post_process_path = args.custom_convert_samples_to_train_data_path = None
+    args.rollout_data_transport = "object-store"
     return args
 
 
@@ -170,7 +182,7 @@ def steps_alone(args, batch, config):
             shards = conversion.split_train_data_by_dp(args, batch, config)
     else:
         manager = bare_manager(manager_class(), args)
-        manager.train_parallel_config = config
+        manager.set_train_parallel_config(config)
         boxes = manager._split_train_data_by_dp(batch)
         shards = [box.inner for box in boxes]
     by_rank = [list(_steps_of_rank(args, shard, config["dp_size"])) for shard in shards]
@@ -201,10 +213,10 @@ def _steps_of_rank(args, shard, ranks):
 
 
 def framework_cells(args, config):
-    module = importlib.import_module(f"trainer_hooks.frameworks.{FRAMEWORK}.cells")
+    module = importlib.import_module(f"trainer_hooks.frameworks.{'miles_0_1' if IS_MILES else 'slime_0_4'}.cells")
     kind = module.MilesCells if IS_MILES else module.SlimeCells
     cells = kind.__new__(kind)
-    cells.args, cells._config = args, config
+    cells.args, cells._config = completed(args), config
     return cells
 
 

@@ -203,7 +203,8 @@ def normalized(args, rewards):
     try:
         from miles.ray.rollout.train_data_conversion import _post_process_rewards
     except ImportError:
-        return bare_manager(manager_class(), args)._post_process_rewards(samples)[1]
+        manager = bare_manager(manager_class(), args)
+        return getattr(manager, "batch_builder", manager)._post_process_rewards(samples)[1]
     return _post_process_rewards(args, samples, None)[1]
 
 
@@ -212,6 +213,7 @@ def test_equal_rewards_count_as_equal_whatever_rounding_leaves(divides):
     rng, largest = random.Random(0), 0.0
     for size in (2, 3, 4, 5, 6, 7, 8, 12, 16, 24, 32, 64, 100):
         args = SimpleNamespace(advantage_estimator="grpo", rewards_normalization=True, grpo_std_normalization=divides)
+        args.custom_reward_post_process_path = args.custom_convert_samples_to_train_data_path = None
         args.loss_type = "policy_loss"
         args.n_samples_per_prompt, args.rollout_batch_size = size, 200
         levels = [round(rng.uniform(-1, 1) * 10 ** rng.randint(-1, 2), 3) or 0.1 for _ in range(100)]

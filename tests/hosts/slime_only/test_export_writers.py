@@ -20,7 +20,7 @@ def test_a_cell_exports_through_each_node_that_it_fills(nodes, cells, writers):
 
     size = nodes * 8 // cells
     run = Namespace(actor_num_nodes=nodes, actor_num_gpus_per_node=8, data_parallel_size=cells, num_trainer_cells=cells)
-    run.distributed_backend = "nccl"
+    run.distributed_backend, run.save_debug_train_data = "nccl", None
     cell = FrameworkCells._options_of_cell(SimpleNamespace(args=run, size=size, timeouts=None), 0, False)
     assert cell.actor_num_nodes * cell.actor_num_gpus_per_node == size
     world = dict(is_initialized=lambda: True, get_world_size=lambda: size, get_rank=lambda: 0)

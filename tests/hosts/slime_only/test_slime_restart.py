@@ -1,4 +1,4 @@
-"""slime's `train_async.py` with a critic restarts after a failure between the two roles' checkpoints."""
+"""slime with a critic restarts after a failure between the two roles' checkpoints."""
 
 import json
 import subprocess
@@ -24,9 +24,15 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
     return [Sample.from_dict(sample) for sample in saved["samples"]]
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("train.py", marks=pytest.mark.only("slime-v0.4.0", "slime-main")),
+        pytest.param("train_async.py", marks=pytest.mark.only("slime-v0.3.1")),
+    ],
+)
+def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch, name):
     import slime
 
     job, log, roles = make_job(tmp_path / "job"), tmp_path / "log", tmp_path / "roles.yaml"
@@ -35,10 +41,10 @@ def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeyp
     more = f"""--num-trainer-cells 1 --advantage-estimator ppo --megatron-config-path {roles} --debug-train-only
         --rollout-function-path {__name__}.generate_rollout --save {tmp_path}/actor --save-interval 2
         --output-dir {tmp_path} --inject-fault checkpoint:SIGKILL:critic:0@2"""
-    script = Path(next(iter(slime.__path__))).with_name("train_async.py")
+    script = Path(next(iter(slime.__path__))).with_name(name)
     command = [sys.executable, "-m", "trainer_hooks.slime", script, *options(job, *more.split(), generates=True)]
-    for name, value in forks().variables.items():
-        monkeypatch.setenv(name, value)
+    for variable, value in forks().variables.items():
+        monkeypatch.setenv(variable, value)
     with local_nodes(gpus=1) as nodes, log.open("w") as output:
         run = subprocess.run(command, env=nodes.environment, stdout=output, stderr=output, timeout=LIMIT_S)
     assert run.returncode == 0, log.read_text()[-4000:]

@@ -9,7 +9,12 @@ import ray
 import torch
 
 from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.option_view import Options
 from trainer_hooks.frameworks.slime_0_4 import batches
+
+
+def options(**given):
+    return SimpleNamespace(**dict.fromkeys(Options.__annotations__) | given, rollout_data_transport="object-store")
 
 
 def make_batch(rng, count):
@@ -38,7 +43,7 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     objects = []
     monkeypatch.setattr(ray, "put", lambda value: objects.append(pickle.dumps(value)) or len(objects) - 1)
     monkeypatch.setattr(ray, "get", lambda keys, **_: [pickle.loads(objects[key]) for key in keys])
-    args = SimpleNamespace(global_batch_size=4, balance_data=False, balance_by_flops=False)
+    args = options(global_batch_size=4, balance_data=False, balance_by_flops=False)
     config = dict(dp_size=2, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
     args.use_dynamic_batch_size, args.max_tokens_per_gpu = True, 12_000
     batch, module, sizes = (
@@ -78,7 +83,7 @@ def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monke
         rollout_log_probs=[[-0.1, 0], [float("-inf"), -1e-50], []],
         rollout_ids=[0, 1, 2],
     )
-    stored = batches.store(SimpleNamespace(global_batch_size=3), batch)[STORED]
+    stored = batches.store(options(global_batch_size=3), batch)[STORED]
     assert [row for row in converted if isinstance(row, list)] == [[1.0, 0.0]]
     _, columns = stored.shard(range(3)).load(1.0)
     for name, dtype in dict(tokens=torch.long, loss_masks=torch.int, rollout_log_probs=torch.float32).items():

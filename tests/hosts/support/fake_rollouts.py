@@ -106,6 +106,7 @@ class Servers:
         self._abort_calls = 0
 
     async def answer(self, request):
+        await request.aread()
         path, is_server = request.url.path, str(request.url).startswith(tuple(f"{url}/" for url in self.URLS))
         if path == "/generate":
             if self._does_not_fit(body := json.loads(request.content)):
@@ -114,7 +115,7 @@ class Servers:
         self._abort_calls += path == "/abort_request"
         limits = {"context_length": self.context, "max_total_num_tokens": self.cache}
         limits |= {"max_req_input_len": self.context - 6} if self.backend == "sglang" else {"backend": self.backend}
-        of_server = {"/get_server_info": limits, "/abort_request": {}, "/v1/loads": {}}
+        of_server = {"/get_server_info": limits, "/abort_request": {}, "/v1/loads": {}, "/health_generate": {}}
         of_router = {
             "/get_server_info": {"router_manager": True},
             "/workers": {"workers": [{"url": url} for url in self.URLS]},
@@ -183,8 +184,9 @@ class Run:
             "trainer_hooks.samples.response_end.checkpoint_eos", lambda _: ()
         )  # It has other tokens than these.
         self.servers = Servers()
-        client = httpx.AsyncClient(transport=httpx.MockTransport(self.servers.answer))
-        monkeypatch.setattr(framework_module("utils.http_utils"), "_http_client", client)
+        # slime probes the servers with a client of its own.
+        monkeypatch.setattr(httpx.AsyncHTTPTransport, "handle_async_request", self.servers.answer)
+        monkeypatch.setattr(framework_module("utils.http_utils"), "_http_client", httpx.AsyncClient(trust_env=False))
         self.source = pkgutil.resolve_name(args.data_source_path)(args)
         self.events = list(events)
         REWARDED.clear()
