@@ -9,6 +9,7 @@ from base64 import b64decode
 from pathlib import Path
 
 import httpx
+import numpy as np
 import pytest
 import torch
 from framework_runs import LIMIT_S, PYTHON, running
@@ -81,13 +82,23 @@ async def generate(args, sample, sampling_params):
     return await asyncio.wait_for(sglang_rollout.generate(args, sample, sampling_params | fixed), 300)
 
 
-@pytest.mark.only("slime")
+CENTERING = [pytest.mark.only("slime-v0.4.0", "slime-main"), pytest.mark.slow]
+
+
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_saved_tokens_are_trained_with_their_nuclei_and_experts(tmp_path):
+@pytest.mark.parametrize(
+    "sampling",
+    [
+        pytest.param("--rollout-top-p 0.7", marks=pytest.mark.only("slime")),
+        pytest.param("--rollout-top-p 0.7 --use-score-centering", marks=CENTERING),
+        pytest.param("--use-score-centering --score-centering-top-k 8", marks=CENTERING),
+    ],
+)
+def test_saved_tokens_are_trained_with_their_nuclei_top_logprobs_and_experts(tmp_path, sampling):
     make_moe_job(tmp_path / "job", rollouts=0)
     output, log = tmp_path / "run", tmp_path / "log"
     options = f"""--num-rollout 1 --rollout-python {PYTHON} --output-dir {output} --num-trainer-cells 1
-        --max-cell-restarts 0 --use-rollout-routing-replay --rollout-top-p 0.7
+        --max-cell-restarts 0 --use-rollout-routing-replay {sampling}
         --rollout-function-path {__name__}.generate_rollout --custom-generate-function-path {__name__}.generate
         --save-debug-rollout-data {tmp_path}/generated/{{rollout_id}}.pt
         --save-debug-train-data {tmp_path}/trained/{{rollout_id}}.pt"""
@@ -103,5 +114,9 @@ def test_saved_tokens_are_trained_with_their_nuclei_and_experts(tmp_path):
     continued = [sample["tokens"][-LENGTH:] for sample in generated if len(sample["weight_versions"]) == 2]
     assert len(continued) == len(saved) > 0
     assert all(any(response[: len(tokens)] == tokens for response in continued) for tokens in saved)
+    for sample in generated if "top-k" in sampling else ():  # slime compares the nuclei with the tokens itself.
+        is_sampled = sample["rollout_topk_token_ids"] == np.array(sample["tokens"][-LENGTH:])[:, None]
+        expected = np.array(sample["rollout_log_probs"])[is_sampled.any(axis=1)]
+        assert len(expected) and sample["rollout_topk_log_probs"][is_sampled] == pytest.approx(expected, abs=1e-5)
     difference = torch.cat([sample["log_probs"] - sample["rollout_log_probs"] for sample in trained]).abs()
     assert len(difference) == SAMPLES * LENGTH and difference.max() < 1e-4

@@ -87,7 +87,6 @@ def generate_while_a_server_joins(cluster, dies=False, **sampling):
 
     args = SimpleNamespace(sglang_router_ip="127.0.0.1", sglang_router_port=cluster.server_port, ci_test=False)
     args.use_rollout_routing_replay, args.rollout_http_token = False, "secret"
-    args.use_score_centering = False
     migration = RequestMigration(args)
     migration.install()
 

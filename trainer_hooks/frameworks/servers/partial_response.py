@@ -7,6 +7,9 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from typing import Any
 
+#: The optional fields in base64 whose parts only need to be joined.
+_ARRAYS = ("top_p_token_ids", "top_p_log_probs", "output_topk_token_ids", "output_topk_log_probs")
+
 
 class PartialResponse:
     """The tokens that one request had generated at the last poll.
@@ -18,7 +21,8 @@ class PartialResponse:
         self.arrival = arrival
         self.tokens = array("i")
         self._logprobs = array("d")
-        self._nuclei = bytearray()
+        self._arrays: dict[str, bytearray] = {}
+        self._top_k = 0
         self._nucleus_offsets = array("i", [0])
         self._version = ""
 
@@ -27,15 +31,18 @@ class PartialResponse:
         self.tokens.frombytes(b64decode(entry["output_ids"]))
         self._logprobs.frombytes(b64decode(entry["logprobs"]))
         self._version = entry["weight_version"]
-        if "top_p_token_ids" in entry:
+        for name in entry.keys() & _ARRAYS:
+            self._arrays.setdefault(name, bytearray()).extend(b64decode(entry[name]))
+        if "output_topk_shape" in entry:
+            _, self._top_k = entry["output_topk_shape"]
+        if "top_p_token_offsets" in entry:
             offsets = array("i", b64decode(entry["top_p_token_offsets"]))
             end = self._nucleus_offsets[-1]
             self._nucleus_offsets.extend(end + offset for offset in offsets[1:])
-            self._nuclei += b64decode(entry["top_p_token_ids"])
 
     def as_aborted(self) -> dict[str, Any]:
         """Return the reply of `/generate` to a request that was aborted after these tokens, without text or experts."""
-        meta = {
+        meta: dict[str, Any] = {
             "finish_reason": {"type": "abort", "message": "the server died"},
             "completion_tokens": len(self.tokens),
             "weight_version": self._version,
@@ -43,8 +50,10 @@ class PartialResponse:
                 [logprob, token, None] for logprob, token in zip(self._logprobs, self.tokens, strict=True)
             ],
         }
-        if self._nuclei:
-            meta["top_p_token_ids"] = b64encode(self._nuclei).decode()
+        meta |= {name: b64encode(values).decode() for name, values in self._arrays.items()}
+        if self._top_k:
+            meta["output_topk_shape"] = [len(self.tokens), self._top_k]
+        if "top_p_token_ids" in meta:
             meta["top_p_token_offsets"] = b64encode(self._nucleus_offsets).decode()
         return {"text": "", "meta_info": meta}
 

@@ -29,7 +29,6 @@ import httpx
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
 from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
@@ -133,8 +132,7 @@ class RequestMigration:
             generate: Original, args: Namespace, sample: Sample, sampling_params: dict[str, Any]
         ) -> Any:
             """Continue a request that was aborted for migration from its partial response."""
-            # A saved response has no top logprobs, which score centering needs.
-            if view(args)["use_score_centering"] or not _continuable(sample, sampling_params):
+            if not _continuable(sample, sampling_params):
                 return await generate(args, sample, sampling_params)
             state = sglang_rollout.GenerateState(args)
             params = dict(sampling_params)
@@ -150,7 +148,7 @@ class RequestMigration:
                         sample = await generate(options, sample, dict(params) if migrated else sampling_params)
                     finally:
                         current.reset(token)
-                    if request.saved.done() and request.migrating and view(args)[_REPLAY]:
+                    if request.saved.done() and request.migrating and getattr(args, _REPLAY):
                         vars(sample)[_LACKS_EXPERTS] = True
                     interrupted = request.migrating and sample.status == sample.Status.ABORTED
                     migrated |= interrupted
