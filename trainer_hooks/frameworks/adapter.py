@@ -175,6 +175,10 @@ class Adapter:
 
     # The trainer
 
+    def accepts_tis_function(self, args: Namespace) -> bool:
+        """Return whether the run's loss works with a --custom-tis-function-path that is not the framework's own."""
+        return True
+
     def use_trainer_cells(self, args: Namespace) -> None:
         """Make the framework train in cells. Call this in the driver. Raise ConfigError for unsupported options."""
         raise NotImplementedError

@@ -1,6 +1,7 @@
 """What the launcher makes of the options that slime v0.4.0 and its main have added."""
 
 import pytest
+from fake_rollouts import AHEAD, parsed
 from framework_modules import framework_module
 from installed_framework import start
 from scripts import alone
@@ -30,6 +31,13 @@ def test_straw_is_refused_in_one_line(launch, tmp_path, ours):
     straw = f"--rollout-data-transport straw --rollout-data-dir {tmp_path}/straw"
     error = launch(f"{ENGINE} {straw} {ours.format(tmp_path)}").error
     assert "--rollout-data-transport straw: " in error and error.endswith("use object-store") and "\n" not in error
+
+
+def test_score_centering_keeps_its_importance_weights_when_rollouts_run_ahead(dense):
+    """slime's loss rejects every other TIS function, including ours that adds a metric."""
+    from slime.utils.score_centering import get_score_centering_is_config
+
+    assert get_score_centering_is_config(parsed(dense, f"{AHEAD} --use-score-centering"))["mode"] == "tis"
 
 
 @pytest.mark.only("slime-main")

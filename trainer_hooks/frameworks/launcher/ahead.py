@@ -39,7 +39,7 @@ def use_rollouts_ahead(args: Namespace) -> None:
         return
     settings = Settings(args)
     args.rollout_function_path = f"{ahead.__name__}.generate_rollout"
-    if options.use_tis:
+    if options.use_tis and adapter().accepts_tis_function(args):
         settings.given_tis_function_path = (
             options.custom_tis_function_path or f"{adapter().tis_module}.vanilla_tis_function"
         )

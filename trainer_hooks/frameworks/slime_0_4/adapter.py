@@ -98,6 +98,9 @@ class SlimeAdapter(Adapter):
             problems += [f"--sglang-config: {line}" for line in _group_problems(args)]
         return problems
 
+    def accepts_tis_function(self, args: Namespace) -> bool:
+        return not view(args)["use_score_centering"]
+
     def has_old_logprob_pass(self, args: Namespace) -> bool:
         return bool(self.needing_old_logprobs(args))
 
