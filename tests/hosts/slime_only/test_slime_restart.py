@@ -1,4 +1,4 @@
-"""slime with a critic restarts after a failure between the two roles' checkpoints."""
+"""Restarts of slime: with a critic after a failure between the two roles' checkpoints, and on fewer nodes."""
 
 import json
 import subprocess
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from framework_runs import LIMIT_S, forks
+from test_hangs import survive
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options
 from tests.chaos.testbed.nodes import local_nodes
@@ -52,3 +53,12 @@ def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeyp
     assert audit(events).problems == []
     assert [event["lost_rollouts"] for event in events if event.kind == "restored"] == [[2]]
     assert f"from {tmp_path}/actor at iteration 1" in log.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.only("slime")
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_a_restart_shrinks_to_the_remaining_node_and_grows_when_another_joins(tmp_path):
+    """The scenarios check the cells, the servers, the dataset position, and that no process is left."""
+    events = survive(tmp_path, "restart-shrinks restart-grows", 8, f"--save {tmp_path}/saved --save-interval 2")
+    assert sum(event.kind == "run_started" for event in events) == 3

@@ -207,7 +207,7 @@ def test_fully_asynchronous_rollouts_do_not_wait_for_a_straggler_and_a_resume_tr
             run.until(lambda: len(run.events("generation_began")) > RESUMES_AT)
             run.stop()
         (tmp_path / "go").touch()
-        run.launch("")
+        run.launch("--flush-cache-interval 2")  # slime then pauses the running requests in place.
     run.check_nothing_is_lost(ROLLOUTS - 1)
     trained = [
         sorted({sample["group_index"] for sample in torch.load(path, weights_only=False)["samples"]})
