@@ -60,5 +60,5 @@ def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeyp
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_restart_shrinks_to_the_remaining_node_and_grows_when_another_joins(tmp_path):
     """The scenarios check the cells, the servers, the dataset position, and that no process is left."""
-    events = survive(tmp_path, "restart-shrinks restart-grows", 8, f"--save {tmp_path}/saved --save-interval 2")
+    events = survive(tmp_path, "restart-shrinks restart-grows", 6, f"--save {tmp_path}/saved --save-interval 2")
     assert sum(event.kind == "run_started" for event in events) == 3
