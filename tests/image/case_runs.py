@@ -63,8 +63,8 @@ class CaseRuns:
             return Outcome(not_run="blockwise FP8 needs a Hopper GPU or a later one")
         if case.has_our_servers and not self._has_engine:
             return Outcome(not_run="it needs ROLLOUT_PYTHON, which is DIR/bin/python of `python3 install.py DIR`")
-        if case.has_draft_model and not self._image.gpus:
-            return Outcome(not_run="SGLang's speculative decoding needs its GPU kernels")
+        if case.only_on_gpus and not self._image.gpus:
+            return Outcome(not_run=f"{case.only_on_gpus} needs a GPU")
         outcome = Outcome()
         try:
             self._run_and_check(case, outcome)

@@ -36,6 +36,7 @@ class Case:
         stopped: Give the run in cells only --run-dir, stop it after its first step, and launch it again.
         server_gpus: The GPUs of the servers, if they are not colocated.
         releases: The beginnings of the names of the releases that run this case.
+        only_on_gpus: The part of the case that a rehearsal cannot run, if any.
         planted: Make heals omit the optimizer's moments. The case passes if the checks notice.
     """
 
@@ -52,6 +53,7 @@ class Case:
     lean: bool = False
     low_memory: bool = False
     stopped: bool = False
+    only_on_gpus: str = ""
 
     @property
     def roles(self):
@@ -91,7 +93,14 @@ CASES = (
         stopped=True,
     ),
     Case("stopped-separate", servers=_OURS, cells=1, server_gpus=1, releases=_NEWER_MILES, stopped=True),
-    Case("stopped-low-memory-logprobs", cells=1, releases=_NEWER_MILES, low_memory=True, stopped=True),
+    Case(
+        "stopped-low-memory-logprobs",
+        cells=1,
+        releases=_NEWER_MILES,
+        low_memory=True,
+        stopped=True,
+        only_on_gpus="Miles' kernel for fused logprobs",
+    ),
     Case(
         "score-centering",
         f"{SCORE_CENTERING} --score-centering-top-k 16",  # The vocabulary has only 128 tokens.
@@ -99,7 +108,12 @@ CASES = (
         releases=("slime v0.4",),
         low_memory=True,
     ),
-    Case("draft-model", servers=f"{_SGLANG} --colocate {_DRAFT_MODEL}", releases=("slime v0.4",)),
+    Case(
+        "draft-model",
+        servers=f"{_SGLANG} --colocate {_DRAFT_MODEL}",
+        releases=("slime v0.4",),
+        only_on_gpus="SGLang's speculative decoding",
+    ),
     Case("recorded-lean-steps", _REFERENCE, releases=_WITH_OUR_CELLS, lean=True),
     Case("recorded-low-memory-logprobs", releases=_WITH_OUR_CELLS, low_memory=True),
     Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", releases=_WITH_OUR_CELLS),
