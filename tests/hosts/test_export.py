@@ -1,9 +1,9 @@
 """`megatron-rollout export` and the recipe for evaluation, on checkpoints that the framework's own script has written."""
 
+import asyncio
 import json
 import shutil
 import tarfile
-import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -11,7 +11,6 @@ import pytest
 import torch
 import transformers
 from experiment import COLOCATED, Experiment
-from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks, running, trained_samples
 from moe_job import make_moe_job
 from safetensors.torch import load_file, save_file
@@ -71,7 +70,7 @@ def tied_job(directory):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-v0.1.0")
+@pytest.mark.only("slime", "miles-v0.1.0", "miles-v0.2.1")
 def test_an_export_has_the_trainers_logprobs_and_equals_that_of_an_evaluation(tmp_path):
     job, run = tied_job(tmp_path / "job"), tmp_path / "run"
     train(job, f"--run-dir {run} --no-lean-steps")
@@ -86,18 +85,6 @@ def test_an_export_has_the_trainers_logprobs_and_equals_that_of_an_evaluation(tm
 
 
 @pytest.mark.slow
-@pytest.mark.only("miles-v0.2.1")
-def test_a_run_without_cells_is_exported_and_evaluated(tmp_path):
-    job, save = tied_job(tmp_path / "job"), tmp_path / "save"
-    train(job, f"--save {save}")
-    check_exports(job, save)
-    launch(
-        job,
-        f"--load {save} --lr-warmup-iters 1 --num-rollout 0 --save-hf {tmp_path}/hf --save {save} --save-interval 1",
-    )
-
-
-@pytest.mark.slow
 @pytest.mark.only("slime")
 @pytest.mark.transformer_engine
 def test_grouped_experts_from_two_ranks_are_exported(tmp_path):
@@ -106,34 +93,38 @@ def test_grouped_experts_from_two_ranks_are_exported(tmp_path):
     check_exports(job, run)
 
 
-def evaluate(args, rollout_id, data_source, evaluation):
-    """The run's first evaluation never ends."""
-    if not (marker := Path(args.output_dir, "evaluating")).exists():
+async def reward(args, sample, **_):
+    """The first attempt at each evaluation never ends."""
+    job = Path(args.hf_checkpoint).parent
+    marker = job / f"evaluating-after-{len(list(job.glob('trained/*'))) - 1}"
+    if sample.label == "held out" and not marker.exists():
         marker.touch()
-        threading.Event().wait()
-    return framework_module("rollout.sglang_rollout").generate_rollout(args, rollout_id, data_source, evaluation)
+        await asyncio.Event().wait()
+    return float(sample.index % 2)
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime")
+@pytest.mark.only("slime", "miles")
 def test_a_run_that_was_stopped_in_an_evaluation_is_exported_and_repeats_it(tmp_path, monkeypatch):
     job = make_job(tmp_path / "job")
+    (job / "held_out.jsonl").write_text(json.dumps({"prompt": "abc", "answer": "held out"}))
     options = f"""{COLOCATED} --num-rollout 2 --no-lean-steps --eval-interval 1 --skip-eval-before-train
-        --eval-prompt-data words {tmp_path}/prompts.jsonl --eval-function-path {__name__}.evaluate
+        --eval-prompt-data words {job}/held_out.jsonl --custom-rm-path {__name__}.reward
         --save-debug-rollout-data {job}/{{rollout_id}}.pt --save-debug-train-data {job}/trained/{{rollout_id}}_{{rank}}.pt"""
     for name, value in forks().variables.items():
         monkeypatch.setenv(name, value)
     with local_nodes(gpus=1) as nodes:
         run = Experiment(job, tmp_path, nodes.environment, options)
-        with run.launched("", STOPPED):
-            run.until((run.run / "evaluating").exists)
-            run.stop()
-        export(run_point(str(run.run)), job / "export")
+        for rollout in (0, 1):  # The second is the run's last.
+            with run.launched("", STOPPED):
+                run.until((job / f"evaluating-after-{rollout}").exists)
+                run.stop()
+            export(run_point(str(run.run)), job / f"export-{rollout}")
         run.launch("")
     events = run.events("generation_ended")
     ended = [(event["rollout_id"], event["evaluation"], "scores" in event.fields) for event in events]
     assert ended == [(0, False, False), (0, True, True), (1, False, False), (1, True, True)]
-    assert logprob_error(job / "export", job, 1) < 1e-5 < 1e-3 < logprob_error(job / "hf", job, 1)
+    assert logprob_error(job / "export-0", job, 1) < 1e-5 < 1e-3 < logprob_error(job / "export-1", job, 1)
 
 
 @pytest.fixture

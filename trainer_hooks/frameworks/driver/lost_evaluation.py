@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from argparse import Namespace
 from collections.abc import Iterable
 
@@ -10,11 +11,22 @@ from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import Settings
 
+logger = logging.getLogger(__name__)
+
+
+def lost_evaluation(args: Namespace, earlier: Iterable[Event], first_rollout: int) -> int | None:
+    """Return the number of the evaluation with which this launch must begin, and announce it. Otherwise return None."""
+    if not is_evaluation_lost(args, earlier, first_rollout - 1):
+        return None
+    logger.warning("The evaluation after rollout %d has not finished, so it runs now.", first_rollout - 1)
+    return first_rollout - 1
+
 
 def is_evaluation_lost(args: Namespace, earlier: Iterable[Event], rollout: int) -> bool:
     """Return whether the `earlier` launches have trained `rollout`, and have not finished the evaluation after it."""
     options = view(args)
-    if not options.eval_interval or options.eval_uses_snapshots:  # Those evaluations are not logged.
+    # Evaluations of snapshots overlap the training, so the log cannot tell which weights they had.
+    if not options.eval_interval or options.eval_uses_snapshots or options.debug_train_only:
         return False
     if rollout + 1 < options.num_rollout and adapter().evaluates_at_start(args):
         return False

@@ -11,7 +11,7 @@ import ray
 
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
-from trainer_hooks.frameworks.driver.lost_evaluation import is_evaluation_lost
+from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
@@ -51,8 +51,7 @@ class UpdatingCells(FrameworkCells):
             self._update.send(self.next_rollout)
             self._has_trained = False
             self.run.begin(self.next_rollout)
-        if is_first and is_evaluation_lost(self.args, self.run.log.recovered, rollout := self.next_rollout - 1):
-            logger.warning("The evaluation after rollout %d has not finished, so it runs now.", rollout)
+        if is_first and (rollout := lost_evaluation(self.args, self.run.log.recovered, self.next_rollout)) is not None:
             self.evaluate(rollout)
 
     def evaluate(self, rollout_id: int) -> None:

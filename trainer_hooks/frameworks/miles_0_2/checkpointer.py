@@ -24,10 +24,11 @@ from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.retention import taken_path
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.live_groups import live_groups
+from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
 from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch
 from trainer_hooks.frameworks.driver.shares import sample_ids
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
-from trainer_hooks.frameworks.miles_0_2.engines import servers, watch_servers
+from trainer_hooks.frameworks.miles_0_2.engines import InferenceHandle, servers, watch_servers
 from trainer_hooks.frameworks.miles_0_2.hooks import take_report
 from trainer_hooks.frameworks.miles_0_2.role import ROLLOUT, Role, TrainerHandle, batches
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
@@ -77,8 +78,17 @@ class ExecutorHandle(Handle):
         super().__init__(handle)
         self._generations = GenerationWatch(args, POLL_S)
         self._pool = Pool(name=ROLLOUT_EXECUTOR_POOL_ID)
+        self._is_first = True
+
+    async def repeat_lost_evaluation(self) -> None:
+        """Do that before the launch's first rollout, or before its end if it has none."""
+        actor, is_first, self._is_first = cast(Role, live_groups["actor"]), self._is_first, False
+        if is_first and (rollout := lost_evaluation(actor.args, actor.log.recovered, actor.next_rollout)) is not None:
+            await InferenceHandle.current.prepare_eval()
+            await self.eval(rollout)
 
     async def get(self, rollout_id: int) -> object:
+        await self.repeat_lost_evaluation()
         batch, means = await self._generate(rollout_id, False, self.handle.get(rollout_id))
         batches[rollout_id] = {"samples": sample_ids(rollout_id, range(len(batch.sample_indices or ()))), **means}
         return batch
@@ -158,6 +168,7 @@ class RunCheckpointer(PeriodicCheckpointer):
         Handle.is_abandoned = not succeeded
         try:
             if succeeded:
+                await ExecutorHandle.current.repeat_lost_evaluation()
                 await super().close(succeeded)
                 for role in _roles():
                     role.saver.complete_pending()

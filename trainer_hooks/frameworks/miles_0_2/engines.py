@@ -7,7 +7,7 @@ import contextlib
 import functools
 import shlex
 from argparse import Namespace
-from typing import Any
+from typing import Any, ClassVar
 
 from miles.ray.specs.inference import POOL_CATEGORY_INFERENCE_ENGINE, InferenceEngineSpec
 
@@ -84,7 +84,8 @@ def watch_servers(args: Namespace) -> None:
     @WorkerTargets.inference_handle.wrapper()
     def watched_handle(original: Original, **options: object) -> InferenceHandle:
         """Notice a dead server, for which Miles would wait."""
-        return InferenceHandle(original(**options), args)
+        InferenceHandle.current = InferenceHandle(original(**options), args)
+        return InferenceHandle.current
 
 
 def _check_servers(args: Namespace, probes: bool) -> None:
@@ -110,6 +111,7 @@ class InferenceHandle(Handle):
 
     #: Whether the servers have got their first weights.
     has_served = False
+    current: ClassVar[InferenceHandle]
 
     def __init__(self, handle: Any, args: Namespace) -> None:
         super().__init__(handle)
