@@ -33,6 +33,8 @@ def leave_run_alone(args: Namespace) -> None:
     if not is_restart:  # A restart's command names this directory.
         args.output_dir = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     logger.warning("--num-rollout 0 loads --load %s, resumes no run, and logs to %s.", options.load, args.output_dir)
+    if is_same_directory(vars(args).get("save_debug_event_data"), f"{options.save}/events"):
+        args.save_debug_event_data = os.path.abspath(f"{args.output_dir}/events")  # Miles would write into the run's.
     if not options.save_hf:
         return
     rollout = loaded_rollout(options_by_role(args)["actor"])
