@@ -20,6 +20,7 @@ from framework_modules import framework_module as module
 from PIL import Image
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 
 IS_SLIME = FRAMEWORK == "slime"
 CHECKOUT = Path(module("utils").__path__[0]).parents[1]
@@ -116,7 +117,9 @@ async def abort_and_continue(stack, patches):
     options = dict(
         partial_rollout=True, use_rollout_routing_replay=True, rollout_top_p=0.9, rollout_max_response_len=3000
     )
-    task = asyncio.create_task(episode(stack, args := stack.args(**options), ["a" * 2500]))
+    patches.setattr(rollout, "post", rollout.post)
+    drop_known_experts(args := stack.args(**options))  # This router drops the offset that slime v0.4.0 sends.
+    task = asyncio.create_task(episode(stack, args, ["a" * 2500]))
     await generating(stack)
     await rollout.abort(args, 0)
     first = outcomes(sample := await task)

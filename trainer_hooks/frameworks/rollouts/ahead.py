@@ -18,6 +18,7 @@ import torch
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
 from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.settings import Settings, load_function
@@ -83,6 +84,7 @@ class _Step:
         self.rollouts = source.rollouts
         self.module = adapter().targets.generate_rollout.owner
         apply_budgets()
+        drop_known_experts(args)
         self.state = self.module.GenerateState(args)
         self.response_end = ResponseEnd(args, self.state.tokenizer)
         #: The statuses that the framework does not see until it calls `finish_sample`, by the sample's `id`.

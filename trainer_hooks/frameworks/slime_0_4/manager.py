@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 from trainer_hooks.frameworks.servers.manager import BlockingManager
 from trainer_hooks.frameworks.slime_0_4.request_migration import RequestMigration
 
@@ -21,6 +22,7 @@ class CellManager(BlockingManager):
         migration = RequestMigration(args)
         migrates = wants_megatron(args) and replaces_engines(args)
         if migrates:
+            drop_known_experts(args)
             migration.install()
         super().__init__(args, *more, **named)
         if migrates:
