@@ -65,7 +65,9 @@ def outcomes(found):
         return [outcome for one in found for outcome in outcomes(one)]
     for name in ("loss_mask", "rollout_log_probs", "teacher_log_probs", "opd_reverse_kl"):
         assert (column := getattr(found, name, None)) is None or len(column) == found.response_length, name
-    assert (experts := found.rollout_routed_experts) is None or len(experts) == len(found.tokens) - 1
+    if (experts := found.rollout_routed_experts) is not None:
+        chunks = experts if isinstance(experts, list) else [experts]  # slime v0.4.0 keeps one for each request.
+        assert sum(map(len, chunks)) == len(found.tokens) - 1
     reward = found.reward.get("score") if isinstance(found.reward, dict) else found.reward
     return [(getattr(found.status, "name", found.status).upper(), reward)]
 
