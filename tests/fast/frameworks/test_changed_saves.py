@@ -191,6 +191,16 @@ def test_no_launch_passes_over_a_sound_checkpoint(tmp_path, change, option):
         script.run_in_cells(0, option)
 
 
+def test_a_checkpoint_that_only_the_tracker_file_names_is_missed_too(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(2)
+    with mock.patch.object(script, "after_write", side_effect=Killed), pytest.raises(Killed):
+        script.run_in_cells(2)
+    shutil.rmtree(path_of(tmp_path / "save", 3))
+    with pytest.raises(ConfigError, match="iter_0000003, but cannot find it"):
+        script.run_in_cells(0)
+
+
 def test_a_run_without_any_checkpoint_left_does_not_start_over(tmp_path):
     script = Script(tmp_path)
     script.run_in_cells(2)

@@ -4,6 +4,7 @@ from argparse import Namespace
 
 from trainer_hooks.frameworks.credentials import HIDDEN, without_credentials
 from trainer_hooks.frameworks.launcher.changes import record_options
+from trainer_hooks.frameworks.settings import Settings
 
 
 def test_credentials_are_hidden_by_name_in_urls_and_in_variables():
@@ -30,3 +31,8 @@ def test_a_save_does_not_change_the_record_with_which_a_resume_compares():
     record_options(args := Namespace(ssl_password=None, variables={"URL": "http://a/?key=b", "API_KEY": "c"}))
     (record,) = vars(args).keys() - {"ssl_password", "variables"}
     assert without_credentials(vars(args))[record] == vars(args)[record]
+
+
+def test_the_record_leaves_out_the_objects_that_a_framework_derives():
+    record_options(args := Namespace(stop=["a"], config=Namespace(key="b"), parts=[object()], run_uuid="c"))
+    assert Settings(args).parsed_options == {"actor": {"--stop": "['a']"}}

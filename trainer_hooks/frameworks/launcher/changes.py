@@ -6,6 +6,8 @@ import contextlib
 import sys
 from argparse import Namespace
 from collections.abc import Mapping
+from enum import Enum
+from pathlib import PurePath
 from typing import Any
 
 from megatron_rollout.config.flags import ConfigError
@@ -23,11 +25,12 @@ from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
 
-#: Other lines of the plan say what a launch loads and where it saves. The roles' file counts through their options.
+#: Other lines of the plan say what a launch loads and where it saves. The roles' file counts through their options, and
+#: a framework may draw the UUID for each launch.
 _NOT_COMPARED = (
     *NAMES,
     *("critic_load", "critic_save", "save", "run_dir", "output_dir", "from_run", "dry_run", "megatron_config_path"),
-    SETTINGS,
+    *("run_uuid", SETTINGS),
 )
 #: The plugin replaces these after parsing, so the options in a checkpoint up to 0.7.0 do not show what was given.
 _REPLACED = """data_source_path custom_megatron_init_path custom_rollout_log_function_path custom_tis_function_path
@@ -43,10 +46,16 @@ def record_options(args: Namespace) -> None:
 
 
 def _described(options: Mapping[str, Any]) -> dict[str, str]:
-    """Return the text of each option by its flag, without credentials, and without objects that print their address."""
-    texts = {name: str(value) for name, value in without_credentials(options).items() if name not in _NOT_COMPARED}
-    by_flag = {f"--{name.replace('_', '-')}": text for name, text in texts.items() if " at 0x" not in text}
+    """Return the text of each option by its flag, without credentials, and without the framework's derived objects."""
+    compared = without_credentials({name: value for name, value in options.items() if name not in _NOT_COMPARED})
+    by_flag = {f"--{name.replace('_', '-')}": str(value) for name, value in compared.items() if _is_plain(value)}
     return without_credentials(by_flag)  # A save does that to the record too, in which even "None" is a value.
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, dict | list | tuple):
+        return all(map(_is_plain, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, str | int | float | Enum | PurePath | None)
 
 
 def changed_options(roles: Mapping[str, Namespace]) -> list[str]:
