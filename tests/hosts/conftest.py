@@ -27,7 +27,7 @@ collect_ignore = ["lora", "miles_only"] if no_gpu.FRAMEWORK == "slime" else []  
 if no_gpu.IS_MILES_0_2:  # It has its own cells and workers, so of the other tests it runs only the files that name it.
     _OTHERS = (path for path in HERE.rglob("test_*.py") if path.parent.name != "miles_0_2")
     collect_ignore = [str(path) for path in _OTHERS if not re.search("IS_MILES_0_2|miles-v0.2.1", path.read_text())]
-    collect_ignore += ["lora", "miles_only", "slime_only", "differential"]
+    collect_ignore += ["lora", "slime_only", "differential"]
 else:
     collect_ignore.append("miles_0_2")
 

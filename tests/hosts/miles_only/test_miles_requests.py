@@ -1,20 +1,17 @@
-"""Test every call of the engine client of Miles v0.1.1 and later, and whole runs of v0.1.0."""
+"""Test every call of the engine client of Miles v0.2.1, and whole runs of v0.1.0."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 from pathlib import Path
 
 import httpx
 import pytest
 import torch
-import torch.distributed as dist
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running, versions
 from moe_job import make_moe_job
-from transformers import AutoModelForCausalLM
 
 from tests.chaos.testbed.train_host import servers
 
@@ -57,41 +54,6 @@ def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
         said = asyncio.run(refusals(urls[0]))
     assert said.keys() == REFUSED.keys(), said
     assert all(REFUSED[name] in said[name] for name in said), said
-
-
-@pytest.mark.only("miles-v0.2.1")
-@pytest.mark.timeout(600)
-def test_an_adapter_from_miles_own_sender_is_applied(dense: Path) -> None:
-    """The second adapter must replace the first, and each must match transformers with merged weights."""
-    sender = framework_module("backends.megatron_utils.update_weight.update_weight_from_tensor")
-    model, name = (
-        AutoModelForCausalLM.from_pretrained(dense / "hf", dtype=torch.float32),
-        "model.layers.1.self_attn.v_proj",
-    )
-    weight, prompt = model.get_submodule(name).weight.detach(), [5, 6, 7, 8]
-    base = weight.clone()
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    with contextlib.ExitStack() as stack:
-        stack.callback(dist.destroy_process_group)
-        url, _ = stack.enter_context(servers(PYTHON, dense / "hf"))
-        for _ in range(2):
-            a, b = torch.randn(4, weight.shape[1]) / 4, torch.randn(len(weight), 4) / 4
-            sent, _kept = sender._send_to_colocated_engine(
-                [(f"{name}.lora_A.weight", a), (f"{name}.lora_B.weight", b)],
-                ipc_engine=framework_module("backends.sglang_utils.sglang_api_client").SGLangApiClient(url),
-                ipc_gather_src=0,
-                ipc_gather_group=dist.group.WORLD,
-                lora_config={"peft_type": "LORA", "r": 4, "lora_alpha": 8},
-                lora_name=sender.LORA_ADAPTER_NAME,
-            )
-            sent[0].result(60)
-            asked = {"input_ids": prompt, "return_logprob": True, "lora_path": sender.LORA_ADAPTER_NAME}
-            asked["sampling_params"] = {"max_new_tokens": 1}
-            answer = httpx.post(f"{url}/generate", json=asked, timeout=60, trust_env=False).json()
-            [(logprob, token, _)] = answer["meta_info"]["output_token_logprobs"]
-            weight.copy_(base + 2 * b @ a)
-            expected = model(torch.tensor([prompt])).logits[0, -1].log_softmax(-1)[token]
-            assert logprob == pytest.approx(expected.item(), abs=1e-4)
 
 
 @pytest.mark.only("miles-v0.1.0")

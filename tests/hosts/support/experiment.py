@@ -18,7 +18,7 @@ from framework_runs import LIMIT_S, PYTHON, wait_until
 from torch.distributed import checkpoint
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, options
-from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
@@ -40,6 +40,7 @@ async def reward(args, sample, **_):
     with contextlib.suppress(*[ConnectionError] * (FRAMEWORK == "miles")):
         await asyncio.to_thread(_obey_files, args, sample.index // (PROMPTS * ANSWERS))
         return float(sample.index % 2)
+    return "none" if IS_MILES_0_2 else None  # That release drops a group with None too.
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):

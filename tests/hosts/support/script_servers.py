@@ -31,7 +31,7 @@ def command_of(start):
     raise AssertionError("no server was started")
 
 
-def _start_first_worker(config):
+def start_first_worker(config):
     """Build the command as the worker manager of Miles v0.2.1 does."""
     specs = framework_module("ray.specs.entrypoint").compute_specs(config)
     spec = next(spec for spec in specs if hasattr(spec, "server_command"))
@@ -53,7 +53,7 @@ def _start_first_worker(config):
 
 def _start_first_server(args):
     if hasattr(args, "frozen"):
-        return _start_first_worker(args.frozen)
+        return start_first_worker(args.frozen)
     engine = framework_module("backends.sglang_utils.sglang_engine")
     place = dict(dist_init_addr="127.0.0.1:1", nccl_port=2, host="127.0.0.1", port=3, base_gpu_id=0)
     process.use_our_server(args, None)
