@@ -11,7 +11,7 @@ import importlib.util
 import re
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -43,6 +43,8 @@ class Adapter:
     #: The options of `option_view.Options` and of the shared rules that this release lacks, each with the value that its
     #: behavior implies.
     absent_options: Mapping[str, object] = {}
+    #: What the framework adds to its options in each launch. A difference in these is no change by the user.
+    derived_options: Collection[str] = ()
     #: The rules of `options/rules.py` that apply only here, by feature.
     rules: Mapping[str, Sequence[Any]] = {}
     #: The wrong results of this release, as in `options/inherited_faults.py`.

@@ -30,7 +30,10 @@ def parsed(job: Path, more: str) -> Any:
     given = ["--rollout-backend", "megatron", "--num-gpus-per-node", "4", *more.split()]
     sys.argv = ["train.py", *options(job, *live_options(job), *given, generates=True)]
     install(installed_adapter("miles"))
-    return framework_module("utils.arguments").parse_args()
+    try:
+        return framework_module("utils.arguments").parse_args()
+    except SystemExit as end:  # The pool would wait forever for a process that exits.
+        raise ValueError(f"the parser has exited with {end}") from None
 
 
 def started(job: Path, more: str) -> dict[str, Any]:
@@ -54,7 +57,7 @@ def refusal(start: Any, *arguments: Any) -> str:
     [
         ("", dict(port=1, gated_launch_port=5, tp_size=1, max_running_requests=16, seeds=False)),
         ("--colocate --sglang-mem-fraction-static 0.5", dict(enable_memory_saver=True, mem_fraction_static=0.5)),
-        ("--rollout-num-gpus-per-engine 2 --sglang-dp-size 2 --sglang-enable-dp-attention", dict(tp_size=2)),
+        ("--rollout-num-gpus-per-engine 2 --sglang-attn-dp-size 2", dict(tp_size=2)),
         ("--rollout-num-gpus-per-engine 2 --num-gpus-per-node 1", dict(tp_size=2, nnodes=2)),
         ("--use-rollout-routing-replay", dict(enable_return_routed_experts=True)),
         ("--sglang-enable-deterministic-inference", dict(deterministic=True, seeds=True)),

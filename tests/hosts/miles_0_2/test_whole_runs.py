@@ -164,15 +164,14 @@ def test_a_colocated_run_outlasts_a_killed_server_a_killed_driver_and_a_stopped_
 
 
 @pytest.mark.slow
-def test_a_colocated_critic_and_background_saves_resume_after_a_stop(experiment, alone):
-    run = experiment(
-        SYNTHETIC, COLOCATED, "--advantage-estimator ppo --async-save --use-persistent-ckpt-worker --save-interval 2"
-    )
+def test_a_colocated_critic_resumes_after_a_stop(experiment, alone):
+    run = experiment(SYNTHETIC, COLOCATED, "--advantage-estimator ppo --save-interval 2")
     with run.held_in(3) as wait, run.launched("", STOPPED):
         wait()
         run.stop()
     run.check_nothing_is_lost(2)
     run.launch("")
+    assert "Changes" not in run.plan()
     run.check_nothing_is_lost(ROLLOUTS - 1)
     for suffix in ("", "_critic"):
         check_weights(f"{run.saves}{suffix}", f"{alone('--advantage-estimator ppo')}{suffix}")

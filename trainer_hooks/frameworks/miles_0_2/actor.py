@@ -30,11 +30,13 @@ class LoggedRank(SavingRank, MegatronTrainRayActor):
 
     _has_state = False
 
-    def init(self, *arguments: object, **options: Any) -> int | None:
+    def init(self, args: Any, role: str, **options: Any) -> int | None:
+        if args.trainer_role != role:  # It would train with that role's loss, and overwrite its checkpoints.
+            raise RuntimeError(f"the {role} has received the options of the {args.trainer_role}")
         offer_stacks()
         record = CheckpointRecord()
         self._install(record)
-        start: int | None = super().init(*arguments, **options)
+        start: int | None = super().init(args, role, **options)
         record.restore_schedule(self.opt_param_scheduler)
         if options.get("recv_ckpt_src_rank") is None:
             self.restore_reference()
