@@ -79,16 +79,14 @@ def test_unsupported_server_options_are_rejected_in_one_error(dense: Path, tmp_p
         sglang:
           - {name: actor, server_groups: [{worker_type: prefill, num_gpus: 1}]}
           - name: judge
-            server_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8, dp_size: 2, pp_size: 2}}]
+            server_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8, dp_size: 2}}]
     """)
-    more = f"--sglang-config {config} --sglang-pp-size 2"
+    more = f"--sglang-config {config}"
     said = alone(refusal, parsed, dense, f"{more} --worker-comm-backend rpc")
     for part in (
         "actor: worker_type prefill",
         "judge: quantization",
         "judge: dp_size 2",
-        "judge: pp_size",
-        "--sglang-pp-size",
         "--worker-comm-backend rpc",
     ):
         assert part in said

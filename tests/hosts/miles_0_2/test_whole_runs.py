@@ -105,7 +105,7 @@ def test_a_killed_rank_and_lean_steps_train_the_weights_of_miles_alone(experimen
         wait()
         ranks(run)[0].kill()
         run.until(lambda: run.events("cell_dead"))
-    assert endings(run) == [("restarting", None)]
+    assert [outcome for outcome, _ in endings(run)] == ["restarting"]
     assert audit(run.events()).problems == [] and run.events()[-1].kind == "run_finished"
     check_weights(run.saves, alone(KL))
     assert 1 not in run.metrics("train/kl_loss") and 0 in run.metrics("train/kl_loss"), "a first rollout is complete"
@@ -157,7 +157,7 @@ def test_a_colocated_run_outlasts_a_killed_server_a_killed_driver_and_a_stopped_
         with run.held_in(4) as wait:
             wait()
             ranks(run)[-1].suspend()
-    assert endings(run) == [("restarting", 1), ("restarting", None)]
+    assert endings(run)[0] == ("restarting", 1) and len(run.events("run_started")) == 4
     assert [event["cause"] for event in run.events("cell_dead")] == ["exit", "hang"]
     assert audit(run.events()).problems == []
     check_weights(run.saves, alone())

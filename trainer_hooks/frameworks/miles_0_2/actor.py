@@ -36,9 +36,11 @@ class LoggedRank(SavingRank, MegatronTrainRayActor):
         offer_stacks()
         record = CheckpointRecord()
         self._install(record)
+        if is_heal := options.get("recv_ckpt_src_rank") is not None:
+            _ignore_record()
         start: int | None = super().init(args, role, **options)
         record.restore_schedule(self.opt_param_scheduler)
-        if options.get("recv_ckpt_src_rank") is None:
+        if not is_heal:
             self.restore_reference()
         for chunk in self.model:  # Miles itself counts only whole rollouts as progress.
             chunk.register_forward_hook(lambda *_: self._heartbeat.bump())
@@ -121,3 +123,11 @@ class LoggedRank(SavingRank, MegatronTrainRayActor):
 
     def _loaded_with(self) -> Namespace:
         return rank_options
+
+
+def _ignore_record() -> None:
+    @wrapper_of("megatron.training.checkpointing", "check_checkpoint_args")
+    def without_record(original: Original, saved: Namespace, *arguments: object, **options: object) -> None:
+        """Do not compare a healed cell with checksums that were taken for a checkpoint on disk."""
+        vars(saved).pop("trainer_cell_record", None)
+        original(saved, *arguments, **options)
