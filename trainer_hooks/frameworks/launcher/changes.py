@@ -11,6 +11,7 @@ from pathlib import PurePath
 from typing import Any
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_same_directory, path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
@@ -25,12 +26,11 @@ from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
 
-#: Other lines of the plan say what a launch loads and where it saves. The roles' file counts through their options, and
-#: a framework may draw the UUID for each launch.
+#: Other lines of the plan say what a launch loads and where it saves. The roles' file counts through their options.
 _NOT_COMPARED = (
     *NAMES,
     *("critic_load", "critic_save", "save", "run_dir", "output_dir", "from_run", "dry_run", "megatron_config_path"),
-    *("run_uuid", SETTINGS),
+    SETTINGS,
 )
 #: The plugin replaces these after parsing, so the options in a checkpoint up to 0.7.0 do not show what was given.
 _REPLACED = """data_source_path custom_megatron_init_path custom_rollout_log_function_path custom_tis_function_path
@@ -47,7 +47,10 @@ def record_options(args: Namespace) -> None:
 
 def _described(options: Mapping[str, Any]) -> dict[str, str]:
     """Return the text of each option by its flag, without credentials, and without the framework's derived objects."""
-    compared = without_credentials({name: value for name, value in options.items() if name not in _NOT_COMPARED})
+    ignored = {*_NOT_COMPARED, *adapter().derived_options}
+    if not options.get("use_critic"):  # A framework may derive the critic's options from the actor's.
+        ignored |= {name for name in options if name.startswith("critic_")}
+    compared = without_credentials({name: value for name, value in options.items() if name not in ignored})
     by_flag = {f"--{name.replace('_', '-')}": str(value) for name, value in compared.items() if _is_plain(value)}
     return without_credentials(by_flag)  # A save does that to the record too, in which even "None" is a value.
 

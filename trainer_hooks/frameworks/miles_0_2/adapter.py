@@ -96,10 +96,7 @@ class _WorkerAdapter(MilesAdapter):
         Feature.OPEN_SAMPLES: "Miles v0.2.1 saves its open samples itself",
         Feature.START_CHECK: "the driver checks each worker as it calls it",
     }
-    derived_options = (
-        *("raw_megatron", "sglang", "sglang_scaling", "run_uuid", "requested_load", "load_request"),
-        *("api_server_port", "save_debug_event_data"),
-    )
+    derived_options = ("run_uuid", "requested_load", "api_server_port", "save_debug_event_data")
     native_features = (Feature.CELLS, Feature.LOW_MEMORY)
     tis_module = _CORRECTIONS
     position_file = "rollout/{}/data_source/state.pt"
