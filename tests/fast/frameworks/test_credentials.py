@@ -34,5 +34,5 @@ def test_a_save_does_not_change_the_record_with_which_a_resume_compares():
 
 
 def test_the_record_leaves_out_the_objects_that_a_framework_derives():
-    record_options(args := Namespace(stop=["a"], config=Namespace(key="b"), parts=[object()], run_uuid="c"))
+    record_options(args := Namespace(stop=["a"], config=Namespace(key="b"), parts=[object()]))
     assert Settings(args).parsed_options == {"actor": {"--stop": "['a']"}}
