@@ -381,12 +381,10 @@ class Generation:
     def _raise_illegal_state(self, operation: str) -> None:
         """Raise IllegalState, unless all cells are dead, which the dispatcher reports instead."""
         if self._requested is State.SHUT_DOWN:
-            raise IllegalState(f"the rollout cells are SHUT_DOWN: {operation} is not allowed")
+            raise IllegalState(f"the servers are SHUT_DOWN: {operation} is not allowed")
         for index, state in self.states.items():
             if state.state is not State.DEAD:
-                raise IllegalState(
-                    f"rollout cell {index} is {state}: {operation} is not allowed; {_REMEDIES[state.state]}"
-                )
+                raise IllegalState(f"server {index} is {state}: {operation} is not allowed; {_REMEDIES[state.state]}")
 
     def _serve(self) -> None:
         """Wake every engine, and route requests to the cells that hold the current weights."""
@@ -423,7 +421,7 @@ class Generation:
 
 def describe_failure(index: int, output: GenerationOutput) -> str:
     """Format the error of sample `index` for a message."""
-    where = f" on cell {output.cell}" if output.cell is not None else ""
+    where = f" on server {output.cell}" if output.cell is not None else ""
     return f"sample {index} ({output.request_id}){where}: {output.error}"
 
 

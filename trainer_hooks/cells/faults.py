@@ -14,6 +14,7 @@ from typing import Any
 from megatron_rollout.runtime.fault_injection import HOWS
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.events.ledger import noun_of
 from trainer_hooks.events.log import Event, EventLog
 
 #: Points before the vote. An exception there discards the step without killing the cell.
@@ -73,7 +74,7 @@ def parse_fault(text: str) -> Fault:
     moments = (*(ROLLOUT_MOMENTS if side == "rollout" else TRAINER_MOMENTS), *at_once)
     problems = []
     if moment not in moments:
-        problems.append(f"the injection points of a {side} cell are {', '.join(moments)}, not {moment}")
+        problems.append(f"the injection points of a {noun_of(side)} are {', '.join(moments)}, not {moment}")
     if how not in HOWS:
         problems.append(f"HOW must be one of {', '.join(HOWS)}, not {how}")
     if how == "exception" and moment in at_once:

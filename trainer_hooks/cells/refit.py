@@ -18,6 +18,7 @@ from trainer_hooks.cells.supervision.calls import finished_calls, outcome
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathKind, death_of, first_line
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.events.ledger import name_of
 
 # Ranks have this many seconds to return after their transfer times out or is aborted.
 GRACE_S = 3.0
@@ -133,7 +134,7 @@ class WeightSync:
             side = "trainer" if failed is trainer else "rollout"
             for member in members:
                 for actor in member.actors:
-                    actor.abort_refit.remote(name, f"{side} cell {failed.index}: {cause}")
+                    actor.abort_refit.remote(name, f"{name_of((side, failed.index))}: {cause}")
 
         def errors_of(calls: Calls) -> dict[Member, Exception]:
             errors: dict[Member, Exception] = {}

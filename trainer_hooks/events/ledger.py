@@ -34,10 +34,15 @@ def owner_of(fields: Mapping[str, Any]) -> Owner:
     return fields.get("role", "actor"), fields["cell"]
 
 
+def noun_of(role: str) -> str:
+    """Return what messages call a cell of this side or role, such as "server" or "critic cell"."""
+    return "server" if role == "rollout" else f"{'trainer' if role == 'actor' else role} cell"
+
+
 def name_of(owner: Owner) -> str:
     """Return what the dashboard and the audit call a cell or server."""
     role, index = owner
-    return f"server {index}" if role == "rollout" else f"{'trainer' if role == 'actor' else role} cell {index}"
+    return f"{noun_of(role)} {index}"
 
 
 def plural(count: int, noun: str) -> str:

@@ -36,7 +36,7 @@ KINDS: dict[str, Kind] = {
     "run_started": Kind(
         "A driver started or resumed. trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
         "`weights` after each committed version and each weight update (default true). colocated: trainer cell i is "
-        "rollout cell i, and they die together. generates: whether samples come from rollout cells of this run "
+        "server i, and they die together. generates: whether samples come from servers of this run "
         "(default true). model: its name, for display. save: the built-in trainer's --save, relative to this log. "
         "votes: false if the framework itself takes the steps. A rollout is then logged as one step, without shards, "
         "votes and quorums.",
@@ -44,7 +44,7 @@ KINDS: dict[str, Kind] = {
         dict.fromkeys(("resumed", "checksums", "colocated", "generates", "votes"), bool) | {"model": str, "save": str},
         durable=True,
     ),
-    "generated": Kind("A rollout cell finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),
+    "generated": Kind("A server finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),
     "generation_began": Kind(
         "slime or Miles has called its rollout function. servers: how many the policy has, whether live or not.",
         {"rollout_id": int, "evaluation": bool, "servers": int},
@@ -106,7 +106,7 @@ KINDS: dict[str, Kind] = {
         {"side": SIDES, "cell": int, "model": str, "version": int, "checksum": str},
     ),
     "refit": Kind(
-        "A weight update from one trainer cell to one server ended. ok: the rollout cell holds `version` and serves it.",
+        "A weight update from one trainer cell to one server ended. ok: the server holds `version` and serves it.",
         {"version": int, "trainer_cell": int, "rollout_cell": int, "ok": bool},
         {"seconds": float, "bytes": int, "cause": str},
     ),

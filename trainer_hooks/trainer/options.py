@@ -462,13 +462,13 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
     if (size := args.rollout_context_parallel_size) != 1:
         yield f"--rollout-context-parallel-size {size}: generation does not support context parallelism; set it to 1"
     if (size := args.rollout_data_parallel_size) != 1:
-        yield f"--rollout-data-parallel-size {size}: a rollout cell is one replica; use more --num-rollout-cells"
+        yield f"--rollout-data-parallel-size {size}: a server is one replica; use more --num-rollout-cells"
     if (size := args.expert_model_parallel_size) != 1:
         yield f"--expert-model-parallel-size {size}: {EXPERTS_OVER_TP}"
     if args.colocate:
         if _sizes(args, "") != dict(tp=tp, pp=pp, cp=1) and tp * pp != ranks:  # A separate rollout model.
             yield (
-                f"--colocate: a trainer cell has {ranks} ranks, a rollout cell of TP {tp} x PP {pp} has {tp * pp}; choose "
+                f"--colocate: a trainer cell has {ranks} ranks, a server of TP {tp} x PP {pp} has {tp * pp}; choose "
                 "--rollout-tensor-model-parallel-size and --rollout-pipeline-model-parallel-size so that they agree"
             )
         if transport != "reshard":

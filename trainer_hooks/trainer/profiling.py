@@ -62,7 +62,7 @@ class Profile:
             processes += [(f"{kind} {c.index}, rank {r}", a) for c in group.live for r, a in enumerate(c.actors)]
         if self._args.rollout_backend == "megatron" and not self._args.colocate:
             cells = sorted(rollouts.items())
-            processes += [(f"rollout cell {i}, rank {r}", a) for i, c in cells for r, a in enumerate(c.actors)]
+            processes += [(f"server {i}, rank {r}", a) for i, c in cells for r, a in enumerate(c.actors)]
         answers = [(name, actor.take_timeline.remote()) for name, actor in processes]
         timelines, deadline = [("driver", take_spans())], time.monotonic() + _ANSWER_S
         for name, answer in answers:

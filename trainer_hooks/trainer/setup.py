@@ -189,7 +189,7 @@ def count_cells(args: argparse.Namespace) -> None:
     args.num_trainer_cells = _cells(args.num_trainer_cells, args.trainer_cell_size, "actor", args.actor_num_gpus) or 1
     if args.colocate and args.num_rollout_cells not in (None, args.num_trainer_cells):
         raise ValueError(
-            f"--colocate: each trainer cell is its own rollout cell, but --num-rollout-cells is "
+            f"--colocate: each trainer cell is its own server, but --num-rollout-cells is "
             f"{args.num_rollout_cells} and --num-trainer-cells {args.num_trainer_cells}"
         )
     if args.rollout_backend == "sglang":

@@ -31,6 +31,7 @@ from megatron_rollout.http.protocol import read_json_object
 from megatron_rollout.runtime.directories import write_private
 from trainer_hooks.cells.faults import FaultPlan, parse_fault
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet
+from trainer_hooks.events.ledger import noun_of
 from trainer_hooks.events.log_schema import SIDES
 from trainer_hooks.view.dashboard import require_token, routes
 from trainer_hooks.view.feed import Feed
@@ -135,12 +136,12 @@ class ControlServer:
         known = {entry["cell"] for entry in self.status()[side]} if side in SIDES else set()
         if cell not in known:
             cells = ", ".join(map(str, sorted(known)))
-            raise HTTPException(404, f"there is no {side} cell {cell}; {side} cells are {cells}")
+            raise HTTPException(404, f"there is no {noun_of(side)} {cell}; {noun_of(side)}s are {cells}")
         try:
             change()
         except ValueError as error:
             raise HTTPException(409, str(error)) from error
-        return JSONResponse({"done": f"{what}, {side} cell {cell}"})
+        return JSONResponse({"done": f"{what}, {noun_of(side)} {cell}"})
 
 
 async def _problem(request: Request, error: Exception) -> Response:

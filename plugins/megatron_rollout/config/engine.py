@@ -310,7 +310,7 @@ class EngineConfig:
         if self.true_on_policy and (versions := self.prefix_cache_versions):
             yield f"true_on_policy needs a cache of the current weights; set prefix_cache_versions to 0, not {versions}"
         if self.deterministic and self.enable_prefix_caching:
-            yield "deterministic excludes enable_prefix_caching: what is cached depends on what a cell served before"
+            yield "deterministic excludes enable_prefix_caching: what is cached depends on what a server served before"
 
     @classmethod
     def for_device(cls, kind: str, **overrides: Any) -> EngineConfig:

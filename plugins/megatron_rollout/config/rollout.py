@@ -160,7 +160,7 @@ class RolloutConfig:
         if wrong := [*_count("--num-rollout-cells", cells), *_count("--rollout-num-gpus", gpus)]:
             yield from wrong
         elif gpus is not None and gpus % ranks:
-            yield f"--rollout-num-gpus {gpus} is not divisible by the {ranks} ranks of a rollout cell (TP {tp} * PP {pp})"
+            yield f"--rollout-num-gpus {gpus} is not divisible by the {ranks} ranks of a server (TP {tp} * PP {pp})"
         elif gpus is not None and cells is not None and gpus != cells * ranks:
             yield f"--num-rollout-cells {cells} of {ranks} ranks need {cells * ranks} GPUs, --rollout-num-gpus is {gpus}"
 

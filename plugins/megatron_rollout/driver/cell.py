@@ -72,10 +72,10 @@ class RolloutCell:
         try:
             return ray.get(reference, timeout=timeout_s)
         except ray.exceptions.GetTimeoutError as error:
-            raise CellDead(f"rollout cell {self.index} did not answer within {timeout_s} s") from error
+            raise CellDead(f"server {self.index} did not answer within {timeout_s} s") from error
         except ray.exceptions.RayActorError as error:
             cause = str(error).strip().partition("\n")[0] or type(error).__name__
-            raise CellDead(f"rollout cell {self.index} died: {cause}") from error
+            raise CellDead(f"server {self.index} died: {cause}") from error
 
     def kill(self, timeout_s: float = 10.0) -> None:
         """Kill every rank, including stopped ones, and wait until they have exited."""

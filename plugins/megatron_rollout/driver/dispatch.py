@@ -48,7 +48,7 @@ class _Sample:
 
 
 def _log_down(index: int, cause: str) -> None:
-    logger.warning("rollout cell %d is down: %s", index, cause)
+    logger.warning("server %d is down: %s", index, cause)
 
 
 class Dispatcher:
@@ -222,14 +222,14 @@ class Dispatcher:
                 items = cell.collect(_POLL_S, _SILENT_S)
                 for item in items:
                     if isinstance(item, CellFailed):
-                        raise CellDead(f"rollout cell {cell.index}: {item.cause}")
+                        raise CellDead(f"server {cell.index}: {item.cause}")
                     self._arrived(cell, item)
                 if items:
                     self.pump()
             except Exception as error:  # Without this thread, the cell's requests would never resolve.
                 if not self._closed:
                     known = isinstance(error, CellDead)
-                    self.cell_died(cell, str(error) if known else f"rollout cell {cell.index}: {error!r}")
+                    self.cell_died(cell, str(error) if known else f"server {cell.index}: {error!r}")
                 return
 
     def _arrived(self, cell: RolloutCell, item: GenerationOutput | TokenDelta) -> None:
@@ -247,4 +247,4 @@ class Dispatcher:
         sample.output.set_result(replace(item, cell=cell.index))
 
     def _no_cells(self) -> str:
-        return f"no rollout cell is left; first cause: {self._first_cause or 'none was ever up'}"
+        return f"no server is left; first cause: {self._first_cause or 'none was ever up'}"

@@ -225,10 +225,10 @@ def external_engine(address: str) -> Any:
 def payload(request: GenerationRequest) -> dict[str, Any]:
     """Build the body of a `/generate` request. A resumed sample appends its partial output to the prompt."""
     if request.images:
-        raise ValueError("images cannot be sent to an external server; use Megatron rollout cells")
+        raise ValueError("images cannot be sent to an external server; use Megatron servers")
     sampling = request.sampling
     if sampling.reasoning_state != "none" or (sampling.constrained and request.output_ids):
-        raise ValueError("an external server cannot resume a grammar or limit reasoning; use Megatron rollout cells")
+        raise ValueError("an external server cannot resume a grammar or limit reasoning; use Megatron servers")
     optional = {
         "min_p": sampling.min_p or None,
         "logit_bias": {str(token): bias for token, bias in sampling.logit_bias} or None,

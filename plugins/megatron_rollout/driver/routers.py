@@ -101,7 +101,7 @@ class Router:
             deaths.append(cell)
             if len(deaths) >= self._max_deaths:
                 cells = ", ".join(map(str, deaths))
-                lost[name] = f"request {name!r} was in flight when cells {cells} went down; it is not tried again"
+                lost[name] = f"request {name!r} was in flight when servers {cells} went down; it is not tried again"
                 self._forget(name)
             else:
                 self._queued.appendleft(request)
@@ -248,7 +248,7 @@ class StaticRouter:
             return cell
         remaining = [index for index in self._shares if index not in self._given_up]
         if not remaining:
-            raise RuntimeError(f"none of the rollout cells {list(self._shares)} will restart; nothing can be generated")
+            raise RuntimeError(f"none of the servers {list(self._shares)} will restart; nothing can be generated")
         return next((index for index in remaining if index >= cell), remaining[0])
 
 

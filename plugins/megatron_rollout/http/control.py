@@ -147,7 +147,7 @@ async def parallelism_config(frontend: Frontend, request: Request) -> Response:
     spec, rank_text = frontend.client.spec, request.query_params.get("rank", "0")
     world = spec.tp * spec.pp
     if not (rank_text.isascii() and rank_text.isdecimal() and int(rank_text) < world):
-        raise bad_field("rank", f"must be one of the cell's {world} ranks, got {short_repr(rank_text)}")
+        raise bad_field("rank", f"must be one of the server's {world} ranks, got {short_repr(rank_text)}")
     rank = int(rank_text)
     coordinates = {"world_size": world, "global_rank": rank, "local_rank": rank}
     for name, size, group_rank in (("tp", spec.tp, rank % spec.tp), ("pp", spec.pp, rank // spec.tp), ("ep", 1, 0)):

@@ -51,7 +51,7 @@ class _Scrape(NamedTuple):
 _Series = tuple[str, str, Callable[[_Scrape], float]]
 
 _OURS: list[_Series] = [
-    ("serving", "1 if the cell takes requests", lambda s: not s.status.reason),
+    ("serving", "1 if the server takes requests", lambda s: not s.status.reason),
     ("weight_version", "Version of the weights, -1 before any", lambda s: s.version),
     ("running_requests", "Samples in the engine's batch", lambda s: s.status.running_requests),
     ("waiting_requests", "Samples queued", lambda s: s.queued),

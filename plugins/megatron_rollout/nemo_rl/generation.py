@@ -105,7 +105,7 @@ class MegatronGeneration(RefitGeneration):
             ),
             (
                 cluster and rollout_config.colocate,
-                "cluster starts dedicated rollout cells, so colocate must not be set",
+                "cluster starts dedicated servers, so colocate must not be set",
             ),
             (policy and skip_weight_load, "skip_weight_load needs cluster, because policy already has its weights"),
             (

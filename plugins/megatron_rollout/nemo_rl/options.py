@@ -164,8 +164,8 @@ def _refusals(config: Mapping[str, Any]) -> Iterator[str]:
             if meaning is None and _enabled(value):
                 remedy = f", or override it in policy.{_OVERRIDES}" if section == "megatron_cfg" else ""
                 yield (
-                    f"{name} is {value!r}, but rollout cells do not implement it, so their samples or logprobs could "
+                    f"{name} is {value!r}, but the servers do not implement it, so their samples or logprobs could "
                     f"differ from what it asks for; turn it off{remedy}"
                 )
             elif isinstance(meaning, tuple) and value not in (None, *meaning):
-                yield f"{name} is {value!r}, but rollout cells implement only {meaning[0]!r}; set that, or remove it"
+                yield f"{name} is {value!r}, but the servers implement only {meaning[0]!r}; set that, or remove it"

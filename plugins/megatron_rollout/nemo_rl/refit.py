@@ -96,7 +96,7 @@ class RefitGeneration(Generation):
         """
         configured = self.config.refit_backend
         if configured is not None and refit_backend not in (None, configured):
-            raise ValueError(f"refit_backend {refit_backend!r}: the cells were configured for {configured!r}")
+            raise ValueError(f"refit_backend {refit_backend!r}: the servers were configured for {configured!r}")
         self._refit_backend = refit_backend
         shards = self._shards()
         ranks = len(shards) * self.config.ranks_per_cell
@@ -203,7 +203,7 @@ class RefitGeneration(Generation):
         self._refits = [(cell, cell.call_async("refit", **arguments), version) for cell in cells]
         for index, cell in self._living.items():
             if index not in shards:
-                self.refit_failed(cell, "the cell is not in the refit's membership", version=version)
+                self.refit_failed(cell, "the server is not in the refit's membership", version=version)
         return [reference for _, reference, _ in self._refits]
 
     def nccl_reshard_refit(self, refit_timeout_s: float | None = None, *, version: int | None = None) -> list[Any]:
@@ -212,7 +212,9 @@ class RefitGeneration(Generation):
 
     def update_weights_via_ipc_zmq(self) -> list[Any]:
         """Raise NotImplementedError, as NeMo RL's Megatron backend does."""
-        raise NotImplementedError('colocated cells get their weights from prepare_for_generation(["colocated_refit"])')
+        raise NotImplementedError(
+            'colocated servers get their weights from prepare_for_generation(["colocated_refit"])'
+        )
 
     def pause_generation_for_refit(self, *, clear_cache: bool) -> bool:
         """Return False and pause nothing, because NeMo RL's synchronizer calls `suspend_for_refit` next."""

@@ -28,7 +28,7 @@ from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)
 
-NO_FLEET_HEALTH = "async_rl.generation_fleet_health is not supported with rollout cells; set its enabled to false"
+NO_FLEET_HEALTH = "async_rl.generation_fleet_health is not supported with these servers; set its enabled to false"
 
 
 # -- layouts ----------------------------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
     """
     settings, colocate = translate(config), is_colocated(config)
     if unread := without_effect(config):
-        logger.warning("mcore_generation_config: %s have no effect on rollout cells", ", ".join(unread))
+        logger.warning("mcore_generation_config: %s have no effect on the servers", ", ".join(unread))
     if settings["engine"].get("num_cuda_graphs") == -1:  # megatron-core's value for its default.
         del settings["engine"]["num_cuda_graphs"]
     if colocate and settings["rollout"].get("refit_transport") == "mcore":
@@ -187,7 +187,7 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
     effective = effective_megatron_cfg(config)
     layout = layout_of(effective)
     if (ranks := _expert_ranks(effective)) > layout.tensor_model_parallel_size:
-        logger.warning("rollout cells shard experts across their TP ranks, so they use TP %d for EP x ETP", ranks)
+        logger.warning("the servers shard experts across their TP ranks, so they use TP %d for EP x ETP", ranks)
         layout = replace(layout, tensor_model_parallel_size=ranks)
     return RolloutConfig(
         layout=layout,

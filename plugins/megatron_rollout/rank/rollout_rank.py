@@ -276,7 +276,7 @@ class RolloutRank(SGLangUpdates, WeightCheck, PeerCopy):
         self.updates.released |= _PARTS & set(tags or _PARTS)
         if "weights" in self.updates.released and self._memory is not None:
             if self.spec.discard_weights:
-                self.updates.invalidate("the weights were discarded when the cell went to sleep")
+                self.updates.invalidate("the weights were discarded when the server went to sleep")
             self._memory.release(discard=self.spec.discard_weights)
         self.vision.release()
         release_cached_memory()

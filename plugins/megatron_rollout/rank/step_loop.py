@@ -265,7 +265,7 @@ class StepLoop(threading.Thread):
         mismatched = {name: wanted for name, wanted in self._adapters.items() if wanted != loaded}
         for output in self.rank.engine.abort(list(mismatched)):
             wanted = mismatched[output.request_id] or None
-            problem = f"lora_path: this cell generates with {loaded or 'no adapter'}, not with {wanted!r:.80}"
+            problem = f"lora_path: this server generates with {loaded or 'no adapter'}, not with {wanted!r:.80}"
             self._resolve(replace(output, error=problem), None if output.output_ids else _WrongAdapter(problem))
 
     def _add(self, requests: list[GenerationRequest], streams: bool, adapter: str | None) -> None:

@@ -132,7 +132,7 @@ class RolloutWorker(CellProcess):
     def captured(self, media: bool = False) -> list[GenerationOutput]:
         """Return the outputs that the leader served over HTTP since the last call."""
         if self._frontend is None:
-            raise RuntimeError("no outputs were captured, because this cell has no HTTP server")
+            raise RuntimeError("no outputs were captured, because this server does not serve HTTP")
         return self._frontend.client.capture(media)
 
     # -- requests (leader) ----------------------------------------------------------------------------------------

@@ -122,7 +122,7 @@ def named_tensors(payloads: Sequence[bytes], load_format: str | None, rank: int,
     flattened = is_flattened(load_format)
     if len(payloads) not in (1, tp, world):
         raise BadWeights(
-            f"the weight update has {len(payloads)} payloads for a cell of {world} ranks (tensor parallel {tp}); "
+            f"the weight update has {len(payloads)} payloads for a server of {world} ranks (tensor parallel {tp}); "
             "send one in all, one per rank or one per TP rank"
         )
     expected_form = "a mapping with flattened_tensor and metadata" if flattened else "a list of (name, tensor)"

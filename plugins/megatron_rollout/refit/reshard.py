@@ -232,4 +232,4 @@ def _check_match(sources: Sources, destinations: Destinations) -> None:
                 f"{name} is {list(trainer_shape)} in the trainer and {list(rollout_shape)} in the rollout model"
             )
     if problems:
-        raise BadWeights("the tensors of trainer and rollout cells do not match: " + "; ".join(problems))
+        raise BadWeights("the tensors of the trainer and the servers do not match: " + "; ".join(problems))

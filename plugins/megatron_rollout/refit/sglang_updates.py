@@ -222,7 +222,7 @@ class SGLangUpdates:
             except VersionGone as error:
                 raise ValueError(str(error)) from None  # The caller chose the path, so this is a bad request.
         if len(set(from_all_ranks(reader.identity, self.cell_group))) > 1:
-            raise VersionGone(f"{model_path} was replaced by another version while the ranks of the cell opened it")
+            raise VersionGone(f"{model_path} was replaced by another version while the ranks of the server opened it")
 
         def check() -> None:
             self.loader.check_files(reader)

@@ -207,8 +207,7 @@ class Cluster:
         """
         if (needed := cells.count * cells.ranks) != self.world_size:
             raise ValueError(
-                f"{cells.count} rollout cells of {cells.ranks} ranks need {needed} bundles, the cluster has "
-                f"{self.world_size}"
+                f"{cells.count} servers of {cells.ranks} ranks need {needed} bundles, the cluster has {self.world_size}"
             )
         if not self.reservation:
             self.reservation = place_cells({"rollout": cells}, gpus=int(self.use_gpus), timeout_s=timeout_s)["rollout"]

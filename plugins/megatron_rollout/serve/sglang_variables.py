@@ -49,7 +49,7 @@ SURVIVAL = {
     "ENABLE_HEALTH_ENDPOINT_GENERATION": "/health never waits for the engine, which /health_generate does",
     "WARMUP_TIMEOUT": "a start may take 1800 s, or --dist-timeout if that is longer",
     "TIMEOUT_KEEP_ALIVE": "an idle connection is closed after 120 s",
-    "MAX_BATCH_REQS_PER_HTTP_REQ": "a call may have 1024 samples",
+    "MAX_BATCH_REQS_PER_HTTP_REQ": "a call may have 4096 samples",
     "DISTRIBUTED_INIT_METHOD_OVERRIDE|TCP_STORE_PORT|PORT$": "the ranks meet at --dist-init-addr, or on a free local port",
     "EMPTY_CACHE_INTERVAL": "cached GPU memory is released only when the server goes to sleep",
     "CUDA_COREDUMP|PYSPY_DUMP": "the server writes no dumps, but prints the stacks of a hang",

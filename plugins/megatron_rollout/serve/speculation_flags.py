@@ -26,7 +26,7 @@ NO_BLOCK_DRAFTERS = (
     "the Megatron engine loads no block drafter; either generate with SGLang (in slime or Miles, --rollout-backend sglang), "
     "or leave out the speculative flags and use the engine's own n-gram drafts (--rollout-drafts)"
 )
-_NO_EFFECT = "speculative-%s %s has no effect on Megatron rollout cells: %s"
+_NO_EFFECT = "speculative-%s %s has no effect on Megatron rollouts: %s"
 _FIELDS = {"speculative_algorithm", "speculative_num_steps", "sampling_noise"}
 _FLAGS = [flag for flag in ENGINE_FLAGS if _FIELDS & {flag.sets, *flag.implies}]
 

@@ -129,7 +129,7 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
     world_size = args.tp_size * args.pp_size
     local, rest = divmod(world_size, args.nnodes)
     if rest:
-        raise ConfigError([f"--nnodes {args.nnodes} does not divide the {world_size} ranks of the cell"])
+        raise ConfigError([f"--nnodes {args.nnodes} does not divide the {world_size} ranks of the server"])
     kill_ranks(started[local:])
     spec = started[0].call(_checked_spec, args, local) if started else _checked_spec(args, local)
     summary = started[0].call(_summary, spec) if started else _summary(spec)
@@ -174,11 +174,11 @@ def _wait_until_up(ranks: Sequence[Rank], timeout_s: float) -> None:
         answered = wait(starting, max(0.0, deadline - time.monotonic()))
         if not answered:
             late = [rank.number for rank in starting.values()]
-            raise CellEnded(f"cell 0: ranks {late} did not start within {timeout_s:g} s")
+            raise CellEnded(f"ranks {late} did not start within {timeout_s:g} s")
         rank = starting.pop(answered[0])
         try:
             error = rank.pipe.recv()
         except EOFError:
             error = f"it exited during startup ({rank.ending()})"
         if error:
-            raise CellEnded(f"cell 0: rank {rank.number}: {error}")
+            raise CellEnded(f"rank {rank.number}: {error}")

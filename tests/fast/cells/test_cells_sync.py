@@ -49,7 +49,7 @@ class Cell:
 
     def collect(self, max_wait_s: float, timeout_s: float) -> list[Any]:
         if self.dead.wait(0.01):
-            raise CellDead(f"rollout cell {self.index} died")
+            raise CellDead(f"server {self.index} died")
         items, self._answers = self._answers, []
         return items
 
@@ -144,7 +144,7 @@ def test_without_replacements_others_take_a_dead_cells_fixed_share(make: Make) -
     assert [o.finish_reason for o in generation.outputs(4)] == ["stop"] * 4
     generation.cells[1].dead.set()
     wait_for(lambda: not generation.cells)
-    with pytest.raises(RuntimeError, match="no rollout cell is left"):
+    with pytest.raises(RuntimeError, match="no server is left"):
         generation.outputs(1)
 
 
@@ -190,12 +190,12 @@ def test_a_death_is_announced_once(make: Make, caplog, colocated, restarts) -> N
     generation = make(2, restarts=restarts, colocated=colocated)
     refit(generation, 1, [0, 1])
     generation.dispatcher.cell_died(generation.cells[0], "the cause")
-    expected = ["rollout cell 0 is dead: exit: the cause", *["rollout cell 0 is given up."] * (not restarts)]
+    expected = ["server 0 is dead: exit: the cause", *["server 0 is given up."] * (not restarts)]
     assert [message.partition(" [")[0] for message in caplog.messages] == ([] if colocated else expected)
 
 
 def test_a_death_during_a_colocated_refit_is_not_announced_as_a_failed_refit_too() -> None:
-    error = CellDead("rollout cell 0 died")
+    error = CellDead("server 0 died")
     error.__cause__ = ray.exceptions.ActorDiedError()
     generation = mock.Mock(config=SimpleNamespace(dedicated_model=False), call_all=lambda *_, **__: {0: error})
     WeightSync(SimpleNamespace(timeouts=CellTimeouts()), generation)._colocated(1, {0: Cell(0)})
@@ -227,7 +227,7 @@ def test_invalid_suspend_and_resume_are_rejected(make: Make) -> None:
     with pytest.raises(ValueError, match="nothing to resume"):
         fleet.resume(1)
     fleet.suspend(1)
-    with pytest.raises(ValueError, match="cell 0 is the last one"):
+    with pytest.raises(ValueError, match="server 0 is the last one"):
         fleet.suspend(0)
     time.sleep(0.1)
     assert 1 not in generation.cells, "it stays away"

@@ -43,7 +43,7 @@ class Cell:
 
     def collect(self, max_wait_s: float, timeout_s: float) -> list[Any]:
         if self.dead.wait(0.02):
-            raise CellDead(f"rollout cell {self.index} died")
+            raise CellDead(f"server {self.index} died")
         items, self.answers = self.answers, []
         return items
 

@@ -55,7 +55,7 @@ class Actor:
     [
         ("SIGKILL", "must be MOMENT:HOW:SIDE:CELL@ROLLOUT"),
         ("lunch:SIGKILL:trainer:0@1", "the injection points of a trainer cell are"),
-        ("before_vote:SIGKILL:rollout:0@1", "the injection points of a rollout cell are"),
+        ("before_vote:SIGKILL:rollout:0@1", "the injection points of a server are"),
         ("before_vote:gently:trainer:0@1", "HOW must be one of"),
         ("idle:exception:trainer:0@1", "at idle"),
     ],

@@ -166,7 +166,7 @@ def test_number_of_cells_from_gpus_or_as_given() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"rollout_num_gpus": 6}, "--rollout-num-gpus 6 is not divisible by the 4 ranks of a rollout cell (TP 2 * PP"),
+        ({"rollout_num_gpus": 6}, "--rollout-num-gpus 6 is not divisible by the 4 ranks of a server (TP 2 * PP"),
         (
             {"rollout_num_gpus": 8, "num_rollout_cells": 3},
             "--num-rollout-cells 3 of 4 ranks need 12 GPUs, --rollout-num-gpus is 8",

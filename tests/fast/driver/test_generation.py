@@ -101,7 +101,7 @@ def test_bad_batches_and_parameters_are_rejected(generation: MegatronGeneration)
         generation.generate(padded_left)
     with pytest.raises(ValueError, match="temperature must be a finite number >= 0, got -0.5"):
         generation.generate(batch([[1]], temperature=[-0.5]))
-    with pytest.raises(GenerationFailed, match=r"sample 1 .* on cell \d: .*256 tokens, but the prompt has 257"):
+    with pytest.raises(GenerationFailed, match=r"sample 1 .* on server \d: .*256 tokens, but the prompt has 257"):
         generation.generate(batch([[1], [1] * 257]))
     full = generation.generate(batch([[1] * 256]))
     assert (response(full, 0).__len__(), full["truncated"].tolist()) == (1, [True])
@@ -258,7 +258,7 @@ def test_suspend_and_resume_with_requests_in_flight(generation: MegatronGenerati
         for _ in range(2):
             generation.suspend_for_refit()
         assert set(generation.states.values()) == {CellState(State.SUSPENDED, 1)}
-        with pytest.raises(IllegalState, match="rollout cell 0 is SUSPENDED: generate is not allowed"):
+        with pytest.raises(IllegalState, match="server 0 is SUSPENDED: generate is not allowed"):
             generation.generate(batch([[1]]))
 
     def resume() -> None:

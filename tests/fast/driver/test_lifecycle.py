@@ -85,7 +85,9 @@ def test_a_pause_outlasts_a_refit(make: Make) -> None:
     made.suspend_for_refit()
     assert set(made.states.values()) == {CellState(State.SUSPENDED, 0)}
     made.resume_after_refit()
-    with pytest.raises(IllegalState, match="cell 0 is PAUSED: generate is not allowed; call continue_generation first"):
+    with pytest.raises(
+        IllegalState, match="server 0 is PAUSED: generate is not allowed; call continue_generation first"
+    ):
         made.check_generate()
     made.continue_generation()
     made.check_generate()
@@ -102,7 +104,7 @@ def test_refit_does_not_wake_sleeping_colocated_cells(make: Make) -> None:
         made.refitted(cell, 1)
     made.resume_after_refit()
     with pytest.raises(
-        IllegalState, match="cell 0 is ASLEEP: generate is not allowed; call prepare_for_generation first"
+        IllegalState, match="server 0 is ASLEEP: generate is not allowed; call prepare_for_generation first"
     ):
         made.check_generate()
     made.prepare_for_generation()
@@ -188,5 +190,5 @@ def test_failed_call_kills_the_cell_and_raises_for_the_last_cell(make: Make) -> 
         made.resume_after_refit()
     wait_for(lambda: not made.live_cells)
     made.shutdown()
-    with pytest.raises(IllegalState, match="the rollout cells are SHUT_DOWN: the call is not allowed"):
+    with pytest.raises(IllegalState, match="the servers are SHUT_DOWN: the call is not allowed"):
         made.prepare_for_generation()

@@ -76,7 +76,7 @@ def test_the_chosen_refit_backend_reaches_the_cells() -> None:
     generation = Generation(refit_transport="mcore", refit_backend="gloo")
     generation.init_collective("host", 1, 8, train_world_size=4, refit_backend="gloo")
     assert _said(generation, 0)[1]["group"]["backend"] == "gloo"
-    with pytest.raises(ValueError, match="refit_backend 'nccl': the cells were configured for 'gloo'"):
+    with pytest.raises(ValueError, match="refit_backend 'nccl': the servers were configured for 'gloo'"):
         generation.init_collective("host", 1, 8, train_world_size=4, refit_backend="nccl")
     generation = Generation()  # No backend is configured, so the trainer chooses it.
     generation.init_collective("host", 1, 8, train_world_size=4, refit_backend="gloo")
@@ -107,7 +107,7 @@ def test_a_membership_is_kept_until_another_one_is_set() -> None:
     assert (arguments["group"]["source_ranks"], arguments["group"]["world_size"]) == (4, 6)
     generation.update_weights_from_collective()
     assert _said(generation, 2) == ("refit", {"version": 1, "within_s": 120.0}) and not generation.cells[0].calls  # type: ignore[attr-defined]
-    assert generation.outcomes == [(0, "the cell is not in the refit's membership")], "it has older weights now"
+    assert generation.outcomes == [(0, "the server is not in the refit's membership")], "it has older weights now"
 
 
 def test_all_pipeline_stages_share_one_refit_group() -> None:

@@ -254,7 +254,7 @@ def test_an_option_that_changes_the_numbers_is_refused_while_it_is_enabled(name:
         section = section[part]
     section[key] = on
     [problem] = problems_of(MegatronGeneration, config, cluster=nobody)
-    assert problem.startswith(f"policy.{name} is {on!r}, but rollout cells")
+    assert problem.startswith(f"policy.{name} is {on!r}, but the servers")
     section[key] = off
     own, plain = (rollout_config(one, device="cpu", world_size=2) for one in (config, policy_config()))
     assert own == plain

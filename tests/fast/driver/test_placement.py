@@ -110,7 +110,7 @@ def test_actors_run_in_their_bundles_and_bundles_are_released(nodes: Any) -> Non
     import ray
 
     cluster = Cluster([4, 4], use_gpus=False)
-    with pytest.raises(ValueError, match="2 rollout cells of 2 ranks need 4 bundles, the cluster has 8"):
+    with pytest.raises(ValueError, match="2 servers of 2 ranks need 4 bundles, the cluster has 8"):
         cluster.place(Cells(2, 2))
     MegatronGeneration.init_cluster_placement_groups(cluster, RolloutConfig(layout=TP4, num_rollout_cells=2))
     cells = cluster.place(Cells(2, 4))
@@ -210,7 +210,7 @@ def test_more_ranks_than_bundles_are_rejected_before_reserving(made: list[Cluste
     cluster = Cluster([1], use_gpus=False)
     made.append(cluster)
     config = RolloutConfig(num_rollout_cells=2, expose_http=True)
-    with pytest.raises(ValueError, match="2 rollout cells of 1 ranks need 2 bundles, the cluster has 1"):
+    with pytest.raises(ValueError, match="2 servers of 1 ranks need 2 bundles, the cluster has 1"):
         reserve_http_server_addresses(cluster, config)
 
 

@@ -251,7 +251,7 @@ def test_share_of_a_given_up_cell_runs_separately_on_the_next_cell() -> None:
     assert by_cell(router.take()) == {0: ["1", "3"]}
     router.submit(request("x"), request("y"))
     assert router.take() == [], "one share at a time"
-    with pytest.raises(RuntimeError, match=r"none of the rollout cells \[0, 1\] will restart"):
+    with pytest.raises(RuntimeError, match=r"none of the servers \[0, 1\] will restart"):
         router.give_up(0)
 
 

@@ -263,7 +263,7 @@ BAD = [
     ({"text": "x", "return_logprob": True, "logprob_start_len": 99}, "logprob_start_len: 99 is outside the prompt"),
     ({"text": "x", "return_logprob": True, "top_logprobs_num": 999}, "top_logprobs_num: 999 is more than"),
     ({"text": "x", "image_data": ["u"]}, "image_data: images are not supported"),
-    ({"text": "x", "lora_path": "a"}, "lora_path: this cell generates with no adapter, not with 'a'"),
+    ({"text": "x", "lora_path": "a"}, "lora_path: this server generates with no adapter, not with 'a'"),
     ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this server does not record them"),
     ({"text": "x", "return_indexer_topk": True}, "return_indexer_topk: this server does not record them"),
     ({"input_ids": [5] * 257}, "input_ids: This model's maximum context length is 256 tokens, but the prompt has 257"),
@@ -382,7 +382,7 @@ def test_server_info(cell):
     assert (place["tp_size"], place["tp_rank"], place["pp_rank"], place["global_rank"]) == (2, 1, 0, 1)
     refused = client.get("/parallelism_config", params={"rank": 2})
     assert (
-        refused.status_code == 400 and "rank: must be one of the cell's 2 ranks, got '2'" in refused.json()["message"]
+        refused.status_code == 400 and "rank: must be one of the server's 2 ranks, got '2'" in refused.json()["message"]
     )
 
 

@@ -274,7 +274,7 @@ def test_a_call_never_runs_with_another_adapter_than_it_named(trainer, one_rank,
     change(trainer)
     trainer.resume()
     for call in queued:
-        assert call.finish().status == 400 and call.message == f"lora_path: this cell generates {message}"
+        assert call.finish().status == 400 and call.message == f"lora_path: this server generates {message}"
     (sample,) = started.finish().samples
     assert (sample.endings, len(sample.ids)) == (["abort"], 3)
     assert trainer.policies.error(sample, [], named or "") < TOLERANCE

@@ -20,7 +20,7 @@ class FakeCell:
         self.seconds = seconds
         self.got: list[str] = []
         self.dead = threading.Event()
-        self.death: Exception = CellDead(f"rollout cell {index} died: killed by the test")
+        self.death: Exception = CellDead(f"server {index} died: killed by the test")
         self.failure: str | None = None
         self._work: queue.Queue[GenerationRequest] = queue.Queue()
         self._done: queue.Queue[Any] = queue.Queue()

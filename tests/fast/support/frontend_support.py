@@ -145,7 +145,7 @@ class FakeEngine:
     def submit(self, request, on_delta=None, *, adapter=None):
         if adapter not in (None, self.adapter):
             raise ValueError(
-                f"lora_path: this cell generates with {self.adapter or 'no adapter'}, not with {adapter or None!r}"
+                f"lora_path: this server generates with {self.adapter or 'no adapter'}, not with {adapter or None!r}"
             )
         if request.request_id in self._runs:
             raise ValueError(f"request_id {request.request_id!r} is in flight already")

@@ -217,7 +217,7 @@ def test_missing_reward_function_is_rejected(
             "--moe-aux-loss-coeff 0.001: MoE routers are trained by the policy loss only; set it to 0",
         ),
         (["--colocate", "--num-trainer-cells", "2", "--num-rollout-cells", "3"], "--num-rollout-cells"),
-        (["--colocate", "--context-parallel-size", "2"], "a trainer cell has 2 ranks, a rollout cell of TP 1 x PP 1"),
+        (["--colocate", "--context-parallel-size", "2"], "a trainer cell has 2 ranks, a server of TP 1 x PP 1"),
         (["--colocate", "--refit-transport", "disk"], "--refit-transport disk"),
     ],
 )

@@ -31,7 +31,7 @@ def check_timeline(output: Path, cells: set[str], ranks: int = 1) -> None:
             begin, end = phases[phase]
             there = [e for e in found if e["name"] == work and name != "driver"]
             assert all(begin <= e["ts"] and e["ts"] + e["dur"] <= end for e in there)
-            assert there or name == "driver" or ("rollout" if phase == "train" else "trainer") in name
+            assert there or name == "driver" or ("server" if phase == "train" else "trainer") in name
 
 
 @pytest.mark.e2e
@@ -39,7 +39,7 @@ def check_timeline(output: Path, cells: set[str], ranks: int = 1) -> None:
 def test_the_default_job_learns(tmp_path: Path) -> None:
     metrics = run(tmp_path / "run", "--save-hf", str(tmp_path / "final"), "--profile")
     assert learned(metrics)
-    check_timeline(tmp_path / "run", {"trainer cell 0", "trainer cell 1", "rollout cell 0", "rollout cell 1"})
+    check_timeline(tmp_path / "run", {"trainer cell 0", "trainer cell 1", "server 0", "server 1"})
     rollouts = [m for m in metrics if "rollout/reward" in m]
     assert max(m["train/train_rollout_logprob_abs_diff"] for m in rollouts) <= 1e-4
     assert (tmp_path / "run" / "run.png").stat().st_size > 10_000

@@ -32,6 +32,7 @@ from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import PATIENCE_S, Relocation
 from trainer_hooks.cells.supervision.restarts import RestartBudget
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
+from trainer_hooks.events.ledger import noun_of
 from trainer_hooks.events.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -76,13 +77,14 @@ class Fleet:
         self.replaces = restarts is not None and restarts.max_restarts > 0
         self.changed = threading.Condition(threading.RLock())
         self._name = side if role in (None, "", "actor") else role
+        self._noun = noun_of(self._name)
         self._make_actors = make_actors
         self._policy = restarts or RestartPolicy(max_restarts=0)
         self.restarts = {index: RestartBudget(self._policy) for index in self.cells}
         self._step = step
         self._clock = clock
         self.hardware = hardware or Hardware()
-        self._processes = CellProcesses(self._name, self.hardware)
+        self._processes = CellProcesses(self._noun, self.hardware)
         self._relocation = relocation or Relocation(log)
         self._places = FleetGpus(self.hardware, self._relocation, self._named)
         self._starts = RayThreads()
@@ -194,9 +196,9 @@ class Fleet:
         with self.changed:
             cell = self.cells[index]
             if cell.out:
-                raise ValueError(f"{self._name} cell {index} is {cell.state.value}: it is already out of the run")
+                raise ValueError(f"{self._noun} {index} is {cell.state.value}: it is already out of the run")
             if why := self.needed_for(index):
-                raise ValueError(f"{self._name} cell {index} is the last {why}")
+                raise ValueError(f"{self._noun} {index} is the last {why}")
             cell.died_at = self._clock()
             up = cell.alive  # A starting cell is killed when its start finishes.
             cell.ending = cell.ending or up
@@ -230,14 +232,14 @@ class Fleet:
                     "this run does not replace cells; that needs --use-fault-tolerance and --max-cell-restarts above 0"
                 )
             if not cell.out:
-                raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
+                raise ValueError(f"{self._noun} {index} is {cell.state.value}: there is nothing to resume")
             self._relocation.readmit(self._named(cell), self._places.next_slots(cell))
             self.restarts[index] = RestartBudget(self._policy)
             cell.down_since = self._clock()
             self._set(cell, State.DEAD, retry_at=self._clock())
 
     def _announce(self, cell: Cell, news: str) -> None:
-        logger.warning("%s cell %d %s", self._name, cell.index, news)
+        logger.warning("%s %d %s", self._noun, cell.index, news)
 
     def _report_death(self, cell: Cell, cause: DeathCause, stacks: str = "") -> None:
         cell.cause = cause = self._places.locate(cell, cause)
@@ -339,7 +341,7 @@ class Fleet:
             raise next(iter(errors.values()))
         for cell, error in faulty.items():
             self._places.note_end(cell, death_by(DeathKind.NEVER_STARTED, error))
-        raise NoLiveCells(f"no {self._name} cell could start: {first_line(error)}", diagnose(error)) from error
+        raise NoLiveCells(f"no {self._noun} could start: {first_line(error)}", diagnose(error)) from error
 
     def _await_spares(self, cell: Cell) -> None:
         """Before a cell's first start, wait a limited time for Ray to provide other GPUs, and move the cell to them."""
@@ -404,7 +406,7 @@ class Fleet:
                 self.launch_due()
             except Exception:  # Monitoring must continue.
                 if not self._closed.is_set():
-                    logger.exception("Monitoring the %s cells failed and will be retried", self._name)
+                    logger.exception("Monitoring the %ss failed and will be retried", self._noun)
 
     def launch_due(self) -> None:
         """Retry failed kills, and start the replacements that are due and have hardware."""

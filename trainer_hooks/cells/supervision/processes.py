@@ -20,15 +20,15 @@ class CellProcesses:
     """The processes of one fleet's cells.
 
     Args:
-        name: What messages call the fleet's cells, such as "trainer".
+        noun: What messages call one of the fleet's cells, such as "trainer cell".
 
     Attributes:
         lingering: The dead cells of which a process has survived being killed, and may still hold its GPU.
     """
 
-    def __init__(self, name: str, hardware: Hardware) -> None:
+    def __init__(self, noun: str, hardware: Hardware) -> None:
         self.lingering: list[Cell] = []
-        self._name = name
+        self._noun = noun
         self._hardware = hardware
 
     def identify(self, cell: Cell, timeout_s: float) -> None:
@@ -46,7 +46,7 @@ class CellProcesses:
             cell.remote.wait(timeout_s)
         except TimeoutError as error:
             if cell not in self.lingering:
-                logger.warning("%s cell %d: %s", self._name, cell.index, error)
+                logger.warning("%s %d: %s", self._noun, cell.index, error)
             return False
         return True
 
@@ -55,7 +55,7 @@ class CellProcesses:
         if is_stuck and cell.cause is not None:  # It waits in the GPU's driver, or for storage.
             detail = f"a process survives SIGKILL, after {cell.cause}"
             cell.cause = replace(cell.cause, kind=DeathKind.HANG, detail=detail)
-            logger.warning("%s cell %d is restarted although %s", self._name, cell.index, detail)
+            logger.warning("%s %d is restarted although %s", self._noun, cell.index, detail)
         if not (is_stuck or self.kill(cell, 0.0)):
             return False
         self.lingering.remove(cell)

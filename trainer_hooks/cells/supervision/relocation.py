@@ -17,7 +17,7 @@ from trainer_hooks.cells.supervision.hardware import (
     has_lost_node,
     is_placed,
 )
-from trainer_hooks.events.ledger import GpuSet, Ledger, Owner, owner_of
+from trainer_hooks.events.ledger import GpuSet, Ledger, Owner, name_of, owner_of
 from trainer_hooks.events.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -77,8 +77,7 @@ class Relocation:
 
     def exclude(self, named: Named, place: GpuSet, gpus: str, evidence: str) -> None:
         """Exclude GPUs that `evidence` shows to be faulty from the run, and warn the operator."""
-        side, cell = named["side"], named["cell"]
-        logger.warning("%s cell %d no longer uses %s (%s). Check this hardware.", side, cell, gpus, evidence)
+        logger.warning("%s no longer uses %s (%s). Check this hardware.", name_of(owner_of(named)), gpus, evidence)
         self._append("gpus_excluded", named, place, gpus=gpus, cause=evidence)
 
     def readmit(self, named: Named, slots: Sequence[Slot]) -> None:
@@ -129,8 +128,8 @@ class Relocation:
             may_request = len(tried) < _OTHER_PLACES
             if not (may_request or must_leave or owner in self._stuck):
                 logger.warning(
-                    "%s cell %d keeps failing on other GPUs too, so the cause is probably software, a setting or an "
-                    "outage. It gets no further GPUs.", *owner,
+                    "%s keeps failing on other GPUs too, so the cause is probably software, a setting or an "
+                    "outage. It gets no further GPUs.", name_of(owner),
                 )  # fmt: skip
                 self._stuck.add(owner)
             indices = span if ranks is None else table.suspect_part(span, () if tried else ranks)
@@ -152,7 +151,7 @@ class Relocation:
             spare = self._next_place(owner, table, old, may_use, may_request and is_its_turn)
             if spare is not None:
                 _swap(table, indices, spare)
-                logger.warning("%s cell %d leaves %s, and tries other GPUs.", *owner, _name(old))
+                logger.warning("%s leaves %s, and tries other GPUs.", name_of(owner), _name(old))
                 self.note(named, failed_on if is_there else (), "abandoned")
 
     def replace_lost(self, named: Named, table: SlotTable, span: range) -> None:
@@ -180,7 +179,7 @@ class Relocation:
             spare = self._next_place(owner, table, old, lambda place: True, may_request=False)
             if spare is not None:
                 _swap(table, indices, spare)
-                logger.warning("%s cell %d has lost its GPUs, and moves to %s.", *owner, _name(spare))
+                logger.warning("%s has lost its GPUs, and moves to %s.", name_of(owner), _name(spare))
 
     def _next_place(
         self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[GpuSet], bool], may_request: bool

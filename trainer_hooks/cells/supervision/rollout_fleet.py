@@ -104,7 +104,7 @@ class RolloutFleet(Fleet):
             self.generation.dispatcher.give_up(index)
         elif not coming:
             self.generation.dispatcher.fail_all(
-                f"no rollout cell is left and none will be replaced; the last was cell {index}"
+                f"no server is left and none will be replaced; the last was server {index}"
             )
 
     def inspect(self) -> None:

@@ -208,7 +208,7 @@ def group_problems(args: argparse.Namespace, group: ServerGroupConfig) -> list[s
 
     problems = setting_problems(group.overrides)
     if (setting("dp_size") or 1) > 1 and not setting("enable_dp_attention"):
-        problems.append(f"dp_size {setting('dp_size')}: a rollout cell is one replica; more num_gpus make more cells")
+        problems.append(f"dp_size {setting('dp_size')}: a server is one replica; more num_gpus make more servers")
     if os.path.isdir(path := group.overrides["model_path"]):  # The path may exist only on the engines' nodes.
         pp = setting("pp_size") or 1
         problems += model_problems(path, max(1, group.num_gpus_per_engine // pp), pp, setting("context_length"))

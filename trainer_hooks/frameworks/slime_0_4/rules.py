@@ -14,7 +14,7 @@ from trainer_hooks.frameworks.options.rules import (
 RULES: dict[str, list[Rule]] = {
     ROLLOUTS: [
         Rule("--update-weight-mode", "Megatron servers do not accept weight deltas; use full", ("full",)),
-        Rule("--update-weight-local-checkpoint-dir", "cells read from --update-weight-disk-dir itself; leave it out"),
+        Rule("--update-weight-local-checkpoint-dir", "the servers read --update-weight-disk-dir itself; leave it out"),
         Rule("--update-weight-transport p2p", "it writes into SGLang's memory; use nccl"),
         Rule("--sglang-python-executable", "it would start SGLang; name the servers' Python with --rollout-python"),
     ],

@@ -2,7 +2,7 @@
 "use strict";
 
 const who = e => nameOf(e.side == "rollout" ? e.side : trains(e), e.cell);
-// The causes in a log quote errors, some of which call a server a rollout cell.
+// The errors that the logs of earlier releases quote call a server a rollout cell.
 const plainly = text => text.replaceAll("rollout cell", "server");
 const why = e => plainly((/^[a-z_]+$/.test(e.cause) ? e.cause.replaceAll("_", " ") : e.cause ?? "") + (e.detail ? ` (${e.detail})` : ""));
 const step = e => e.rollout_id < 0 ? `warm-up step ${e.step_index}` : `${e.role} step ${e.rollout_id}.${e.step_index}`;

@@ -17,7 +17,7 @@ def without_unusable_drafts(spec: RolloutSpec) -> RolloutSpec:
     """Return `spec`, but with a warning and without speculative decoding if the requested algorithm cannot be used."""
     if not spec.engine.speculative_algorithm or (reason := _obstacle(spec)) is None:
         return spec
-    logger.warning("speculative-algorithm has no effect on Megatron rollout cells here: %s", reason)
+    logger.warning("speculative-algorithm has no effect on Megatron rollouts here: %s", reason)
     return replace(spec, engine=replace(spec.engine, speculative_algorithm=None))
 
 
