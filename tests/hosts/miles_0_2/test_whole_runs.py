@@ -108,7 +108,7 @@ def test_a_killed_rank_and_lean_steps_train_the_weights_of_miles_alone(experimen
     assert [outcome for outcome, _ in endings(run)] == ["restarting"]
     assert audit(run.events()).problems == [] and run.events()[-1].kind == "run_finished"
     check_weights(run.saves, alone(KL))
-    assert 1 not in run.metrics("train/kl_loss") and 0 in run.metrics("train/kl_loss"), "a first rollout is complete"
+    assert {0} <= run.metrics("train/kl_loss").keys() < set(range(ROLLOUTS)), "lean rollouts omit the reference"
 
 
 @pytest.mark.contract

@@ -21,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -80,10 +81,13 @@ MODEL_TYPES = {
     "Inkling": "inkling",
     r"Kimi-K2\.5": "kimi_k25",
     "Kimi-K2": "kimi_k2",
+    "MiMo-?V?2": "mimo_v2",
     "MiMo": "mimo",
     "MiniMax-M2": "minimax_m2",
     "Qwen3-VL": "qwen3_vl",
     "Qwen3-Next": "qwen3_next",
+    r"Qwen3\.8-27B": "qwen3_5",
+    r"Qwen3\.8": "qwen4",
     r"Qwen3\.[56]-.*-A": "qwen3_5_moe",
     r"Qwen3\.[56]": "qwen3_5",
     "Qwen3-.*-A": "qwen3_moe",
@@ -235,7 +239,9 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
     if "--hf-checkpoint" not in words:
         raise ValueError("it names no --hf-checkpoint")
     name = Path(words[words.index("--hf-checkpoint") + 1]).name
-    if nemotron := re.fullmatch("NVIDIA-Nemotron-3-(.*)-BF16", name):  # No training option has its pattern of layers.
+    if nemotron := re.fullmatch(
+        "NVIDIA-Nemotron-3-(.*)-BF16(?:-4layer)?", name
+    ):  # No training option has its pattern of layers.
         return runpy.run_path(HERE.parents[1] / "fast/support/published_models.py")["NEMOTRON"][nemotron[1]]
     if "--num-layers" not in words:  # FSDP reads the sizes from the checkpoint.
         files = {path.stem.lower(): path.stem for path in (checkout / "scripts/models").iterdir()}
@@ -315,6 +321,8 @@ def parse(words: list[str], model: dict[str, Any], directory: Path, ours: str) -
         AutoConfig.register(model["model_type"], type("Own", (Qwen3Config,), {"model_type": model["model_type"]}))
     for option in NEWER.keys() & set(words):
         del words[words.index(option) : words.index(option) + 1 + NEWER[option]]
+    if RECORDED and "--ref-load" in words:  # Miles checks that it exists.
+        words = [str(directory / "model") if flag == "--ref-load" else word for flag, word in pairwise(["", *words])]
     at = words.index("--hf-checkpoint") + 1
     sys.argv = ["train.py", *words[:at], str(directory / "model"), *words[at + 1 :], *ours.split()]
     install(ADAPTER)
@@ -400,6 +408,8 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             options, model = read_script(path, words, checkout, Path(directory))
             args = parse(options, model, Path(directory), "--rollout-backend megatron")
         except ConfigError as error:
+            if isinstance(error.__cause__, ImportError):  # Only the SGLang of Miles' image has what p2p needs.
+                return Example(script, model["model_type"], [], _describe(error))
             return Example(script, model["model_type"], [_short(line, directory) for line in error.problems])
         except (Exception, SystemExit) as error:  # Scripts and the framework's parser may raise anything.
             ours = model_problems(f"{directory}/model", 1, 1, None) if model["model_type"] else []
@@ -447,5 +457,6 @@ def page(found: list[Example]) -> str:
 
 
 if __name__ == "__main__":
-    made = page(list(examples(Path(sys.argv[1]).resolve())))
+    made = page(found := list(examples(Path(sys.argv[1]).resolve())))
+    print(*(f"{one.script} is not checked: {one.failure[:300]!r}" for one in found if one.failure), sep="\n")
     (HERE.parents[2] / f"docs/reference/scripts_{FRAMEWORK}.md").write_text(made)

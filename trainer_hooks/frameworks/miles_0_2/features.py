@@ -12,6 +12,7 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.miles_0_2.rules import NEEDS_OUR_CELLS, SEVERAL_CELLS
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR, raise_if
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, rule_problems
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
@@ -88,9 +89,9 @@ def cell_problems(args: Namespace) -> Iterator[str]:
 
 def _refuse_former_checkpoint(args: Namespace) -> None:
     """Raise ConfigError for a resume from a checkpoint of Miles v0.1.0, whose dataset position v0.2.1 cannot read."""
-    resumes = not args.finetune and args.start_rollout_id != 0
+    resumes = not view(args).finetune and args.start_rollout_id != 0
     for directory in filter(None, [args.load] * resumes + [args.save] * bool(args.num_trainer_cells)):
-        rollout = args.ckpt_step or tracked(directory)
+        rollout = view(args).ckpt_step or tracked(directory)
         if (
             Path(directory, _FORMER_POSITION.format(rollout)).exists()
             and not Path(directory, f"rollout/{rollout}").exists()
