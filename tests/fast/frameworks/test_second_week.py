@@ -1,6 +1,7 @@
 """Going back, branching, changing options and exporting, from the command line to the files that a run leaves."""
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -70,7 +71,8 @@ def test_options_before_the_script_win():
     script = finished("--lr 1")
     before = files()
     script.launch("--run-dir A --num-rollout 0 --ckpt-step 1 train.py ...")
-    assert script.plan["Trains"] == "nothing" and script.plan["Loads"].endswith("iter_0000001") and files() == before
+    assert script.plan["Trains"] == "nothing" and script.plan["Loads"].endswith("iter_0000001")
+    assert before.items() <= files().items()
     assert script.launch("--run-dir A --num-rollout 8 --lr 2 train.py ...") == [5] and script.args.lr == "2"
 
 
@@ -198,3 +200,18 @@ def test_a_file_names_the_scripts_last_checkpoint():
     Launched("--recovery-save-interval 1").launch("--run-dir A train.py ...", 3)
     assert (Path("A/checkpoints", SCRIPT_TRACKER).read_text(), tracked("A/checkpoints")) == ("1", 2)
     assert rollouts_in("A/checkpoints") == [1, 2] and path_of("A/checkpoints", 2).is_dir()
+
+
+def restart(script, command, monkeypatch):
+    """Launch `command` again as the launcher does after a failure."""
+    state = replace(RestartState.current(), is_restart=True, output_dir=script.args.output_dir)
+    monkeypatch.setenv(*state.variables().popitem())
+    return script.launch(f"{command} --output-dir {state.output_dir}")
+
+
+@pytest.mark.parametrize("roles", [1, 2])
+def test_a_restarted_evaluation_leaves_the_later_checkpoints_in_place(monkeypatch, roles):
+    script = finished("--use-critic" * (roles == 2))
+    before = files()
+    script.launch(command := "--run-dir A --num-rollout 0 --ckpt-step 1 train.py ...")
+    assert restart(script, command, monkeypatch) == [1] * roles and before.items() <= files().items()

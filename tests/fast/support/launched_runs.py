@@ -15,13 +15,14 @@ from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role, separate_critic
 from trainer_hooks.frameworks.launcher.changes import record_options
 from trainer_hooks.frameworks.launcher.command_line import split_at_script, typed_words
+from trainer_hooks.frameworks.launcher.evaluation import leave_run_alone
 from trainer_hooks.frameworks.launcher.origin import parse_with_branch
 from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.launcher.run_dir import expand_command_line
 from trainer_hooks.frameworks.settings import Settings
 
 _NUMBERS = "ckpt_step start_rollout_id num_rollout save_interval recovery_save_interval num_trainer_cells"
-_SWITCHES = "finetune no_load_optim no_load_rng use_critic"
+_SWITCHES = "finetune no_load_optim no_load_rng no_save_optim no_save_rng use_critic"
 _TEXTS = "load save critic_load output_dir run_dir ref_load save_hf lr prompt_data wandb_key rm_url"
 
 
@@ -52,11 +53,11 @@ class Launched(Script):
 
     def __init__(self, more=""):
         super().__init__(".")
-        self._words = f"--ref-load initial --load own --save own --num-rollout 6 --save-interval 2 {more}"
+        self.words = f"--ref-load initial --load own --save own --num-rollout 6 --save-interval 2 {more}"
 
     def launch(self, command, rollouts=100):
         """Run `command`, in which `...` stands for the script's options. Return what each role has loaded."""
-        typed, argv = split_at_script(command.replace("...", self._words).split())
+        typed, argv = split_at_script(command.replace("...", self.words).split())
         typed_words[:] = typed
         self.exports, prepare = [], resume.prepare_resume
         try:
@@ -68,12 +69,15 @@ class Launched(Script):
                 record_options(args)
                 Settings(args).position_directory = args.save
                 Settings(args).load_options = given_load_options(sys.argv[1:], args)
-                if args.num_rollout == 0:
-                    plan.loads(args, resume.Start(options_by_role(args)))
-                else:
-                    checked = lambda args: prepare(args, lambda start: plan.loads(args, start))  # noqa: E731
-                    with mock.patch.object(resume, "prepare_resume", checked):
-                        self.run_in_cells(rollouts)
+
+                def checked(args):
+                    if args.num_rollout != 0:
+                        return prepare(args, lambda start: plan.loads(args, start))
+                    leave_run_alone(args)
+                    return plan.loads(args, resume.Start(options_by_role(args)))
+
+                with mock.patch.object(resume, "prepare_resume", checked):
+                    self.run_in_cells(rollouts)
         finally:
             typed_words.clear()
         lines = (line.partition(":") for line in plan.describe(args).splitlines()[1:])
@@ -91,3 +95,5 @@ class Launched(Script):
 
     def after_load(self, first, position_launch):
         self.first, self.position_launch = first, position_launch
+        if self.args.num_rollout <= first:  # Cells export at once if the script trains nothing.
+            self.after_write(self.trainers["actor"], first - 1, None)

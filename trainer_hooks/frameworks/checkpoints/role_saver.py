@@ -116,6 +116,8 @@ class RoleSaver:
 
     def return_to(self, rollout: int, history: History) -> None:
         """Point the tracker file of --save at the state that the run resumes from, once all roles have loaded `rollout`."""
+        if view(self._args).num_rollout == 0:  # A restarted evaluation continues its own log, but --save is the run's.
+            return
         directory = view(self._args).save
         self._known |= history.drivers - {""}
         if (chosen := resumed_rollout(self._args, directory)) is not None:
