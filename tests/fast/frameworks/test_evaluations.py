@@ -73,7 +73,7 @@ def test_an_evaluation_that_miles_repeats_itself_is_left_to_it(monkeypatch, scri
 def evaluate(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(evaluation, "loaded_rollout", lambda args: 3)
-    for folder in ("numbered/3", "other/1", "run/hf", "best"):
+    for folder in ("numbered/3", "other/1", "best"):
         Path(folder).mkdir(parents=True)
         Path(folder, "model.safetensors").touch()
 
@@ -87,14 +87,13 @@ def evaluate(tmp_path, monkeypatch):
 def test_an_evaluation_replaces_no_model(evaluate):
     for new in ("new", "other/{rollout_id}"):
         assert evaluate(new).save_hf == new
-    for of_the_run in ("numbered/{rollout_id}", "run/hf"):
-        assert evaluate(of_the_run).save_hf is None
+    assert evaluate("numbered/{rollout_id}").save_hf is None
     with pytest.raises(ConfigError, match="--save-hf best is not empty"):
         evaluate("best")
 
 
 def test_a_restarted_evaluation_keeps_its_directory_and_its_export(evaluate, monkeypatch):
     assert evaluate().output_dir.startswith("run/evaluations/")
-    for name, value in RestartState(is_restart=True).variables().items():
+    for name, value in RestartState(is_restart=True, output_dir="run/evaluations/1").variables().items():
         monkeypatch.setenv(name, value)
-    assert (evaluate("best").output_dir, evaluate("best").save_hf) == ("run", "best")
+    assert (evaluate("best").output_dir, evaluate("best").save_hf) == ("run/evaluations/1", "best")

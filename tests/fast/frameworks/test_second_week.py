@@ -215,3 +215,19 @@ def test_a_restarted_evaluation_leaves_the_later_checkpoints_in_place(monkeypatc
     before = files()
     script.launch(command := "--run-dir A --num-rollout 0 --ckpt-step 1 train.py ...")
     assert restart(script, command, monkeypatch) == [1] * roles and before.items() <= files().items()
+
+
+@pytest.mark.parametrize("typed", ["", "--output-dir A"])
+def test_a_restarted_evaluation_keeps_off_the_runs_export_and_log(monkeypatch, typed):
+    script = finished("--save-hf hf")
+    before = files()
+    script.launch(command := f"--run-dir A {typed} --num-rollout 0 --ckpt-step 1 train.py ...")
+    assert restart(script, command, monkeypatch) == [1] and before.items() <= files().items()
+
+
+@pytest.mark.parametrize("template", ["hf/{rollout_id}", "hf"])
+def test_a_run_resumes_after_an_evaluation_before_its_first_export(template):
+    script = Launched(f"--save-hf {template} --save-interval 6 --recovery-save-interval 1")
+    script.launch("--run-dir A train.py ...", 2)
+    script.launch("--run-dir A --num-rollout 0 train.py ...")
+    assert script.launch("--run-dir A train.py ...") == [1]

@@ -28,10 +28,9 @@ def give_schedule(args: Namespace) -> None:
 
 def leave_run_alone(args: Namespace) -> None:
     """Give such a launch with cells its own event log, and keep its --save-hf off any model. Raise ConfigError."""
-    options, is_restart = view(args), RestartState.current().is_restart
-    of_run = f"{args.output_dir}/hf"
-    if not is_restart:  # A restart's command names this directory.
-        args.output_dir = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    options, state = view(args), RestartState.current()
+    new = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    args.output_dir = state.output_dir if state.is_restart else new  # An --output-dir before the script still wins.
     logger.warning("--num-rollout 0 loads --load %s, resumes no run, and logs to %s.", options.load, args.output_dir)
     if is_same_directory(vars(args).get("save_debug_event_data"), f"{options.save}/events"):
         args.save_debug_event_data = os.path.abspath(f"{args.output_dir}/events")  # Miles would write into the run's.
@@ -41,10 +40,10 @@ def leave_run_alone(args: Namespace) -> None:
     target = options.save_hf.format(rollout_id=-1 if rollout is None else rollout)
     if not any(Path(target).glob("*")):
         return
-    if target != options.save_hf or is_same_directory(target, of_run):  # The script's own option must not be an error.
+    if target != options.save_hf:  # The script's own option must not be an error.
         logger.warning("%s already holds an export, which stays. For another, name a new --save-hf.", target)
         args.save_hf = None
-    elif not is_restart:
+    elif not state.is_restart:
         raise ConfigError(
             [f"--save-hf {target} is not empty, and --num-rollout 0 replaces no model; name a new directory"]
         )

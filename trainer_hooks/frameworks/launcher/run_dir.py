@@ -40,7 +40,7 @@ from trainer_hooks.stop.ending import is_end, last_turn
 
 _REPLACED = "--load --save --critic-load --critic-save --megatron-config-path"
 _READ = f"""{RUN_DIR} {CELLS} --output-dir --scratch-dir --save-interval --ref-load --megatron-to-hf-mode --ckpt-step
-    --from --save-hf --custom-config-path"""
+    --from --save-hf --custom-config-path --num-rollout"""
 
 
 @dataclass(frozen=True)
@@ -169,7 +169,9 @@ def _expand_run_dir(given: argparse.Namespace, command: Command) -> None:
     if any(given.megatron_config_path[-1:]):
         words += ["--megatron-config-path", _without_paths(given, directory, has_model, keeps_critic)]
     if RUN_DIR in typed and _last(given.save_hf) and "--save-hf" not in typed:  # Each run of a script gets its own.
-        words += ["--save-hf", os.path.abspath(f"{directory}/hf") + "/{rollout_id}" * ("{" in _last(given.save_hf))]
+        single = "hf-{rollout_id}" if _last(given.num_rollout) == "0" else "hf"  # Only training writes that one model.
+        name = "hf/{rollout_id}" if "{" in _last(given.save_hf) else single
+        words += ["--save-hf", os.path.abspath(f"{directory}/{name}")]
     words += [] if output_dir else ["--output-dir", directory]
     words += [] if given.num_trainer_cells or adapter().asks_for_cells(words) else [CELLS, "1"]
     sys.argv[1:] = words
