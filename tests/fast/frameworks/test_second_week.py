@@ -231,3 +231,9 @@ def test_a_run_resumes_after_an_evaluation_before_its_first_export(template):
     script.launch("--run-dir A train.py ...", 2)
     script.launch("--run-dir A --num-rollout 0 train.py ...")
     assert script.launch("--run-dir A train.py ...") == [1]
+
+
+def test_a_branch_loads_no_optimizer_that_the_script_does_not_save():
+    script = finished("--no-save-optim --no-save-rng --no-load-optim --no-load-rng")
+    script.launch("--run-dir B --from A:3 train.py ...", 0)
+    assert script.args.no_load_optim and script.args.no_load_rng

@@ -39,9 +39,8 @@ def parse_with_branch[T](parse: Callable[[], T], command: Command) -> T:
     def choose(args: Namespace) -> None:
         """Load as a resume would. The script's load options describe its initial weights."""
         vars(args).update(load=branch["actor"].directory, ckpt_step=None, finetune=False)
-        vars(args).update(
-            no_load_optim="--no-load-optim" in command.users, no_load_rng="--no-load-rng" in command.users
-        )
+        args.no_load_optim = view(args).no_save_optim or "--no-load-optim" in command.users
+        args.no_load_rng = view(args).no_save_rng or "--no-load-rng" in command.users
         Settings(args).branch = {role: (directory, rollout) for role, (directory, rollout) in branch.items()}
         Settings(args).resumes_run = True
 
