@@ -237,3 +237,12 @@ def test_a_branch_loads_no_optimizer_that_the_script_does_not_save():
     script = finished("--no-save-optim --no-save-rng --no-load-optim --no-load-rng")
     script.launch("--run-dir B --from A:3 train.py ...", 0)
     assert script.args.no_load_optim and script.args.no_load_rng
+
+
+@pytest.mark.parametrize("trained", [0, 1])
+@pytest.mark.parametrize("origin", ["--from A:3", "--load A/checkpoints --ckpt-step 3"])
+def test_a_branch_without_a_checkpoint_does_not_start_over_from_the_initial_model(origin, trained):
+    script = finished()
+    script.launch(f"--run-dir B {origin} train.py ...", trained)
+    refuses(script, "--run-dir B train.py ...", "began with the checkpoint of rollout 3.* repeat its --from or --load")
+    assert script.launch(f"--run-dir B {origin} train.py ...") == [3]

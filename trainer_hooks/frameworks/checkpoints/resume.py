@@ -213,11 +213,15 @@ def _continue_log(args: Namespace, history: History) -> Start:
         raise ConfigError([f"{prefix}. {explain_undone_rollback(args, *undone)}"])
     if not points:
         saves = [view(role_args).save for role_args in roles.values()]
-        if not (history.trained or any(map(history.has_saved_to, saves))):
-            return Start(roles)
-        if not history.is_unsaved(args):
+        has_trained = history.trained or any(map(history.has_saved_to, saves))
+        if has_trained and not history.is_unsaved(args):
             raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
-        return _choose_start_over(args, roles, history)
+        origin, _ = history.origins.get("actor", (None, None))
+        if origin is not None and loaded_rollout(roles["actor"]) is None:
+            problem = f"it began with the checkpoint of rollout {origin}, has none of its own, and would now begin with"
+            advice = "To go on, repeat its --from or --load"
+            raise ConfigError([f"{prefix}: {problem} {view(roles['actor']).load}. {advice}. {remedy}"])
+        return _choose_start_over(args, roles, history) if has_trained else Start(roles)
     try:
         rollout = _choose_rollout(args, roles, history, points)
     except load_options.ConflictingOption as error:
