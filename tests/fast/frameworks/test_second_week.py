@@ -9,6 +9,7 @@ from launched_runs import Launched
 from saving_runs import Script, rollouts_in, weights_in
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints.directories import SCRIPT_TRACKER, path_of, position_file, tracked
 from trainer_hooks.frameworks.restart_state import RestartState
 
@@ -246,3 +247,12 @@ def test_a_branch_without_a_checkpoint_does_not_start_over_from_the_initial_mode
     script.launch(f"--run-dir B {origin} train.py ...", trained)
     refuses(script, "--run-dir B train.py ...", "began with the checkpoint of rollout 3.* repeat its --from or --load")
     assert script.launch(f"--run-dir B {origin} train.py ...") == [3]
+
+
+@pytest.mark.parametrize("template", ["best/{rollout_id}", "best"])
+def test_a_finished_run_owns_the_export_that_it_has_added(template):
+    script = finished()
+    for more in ("", "", "--num-rollout 8"):
+        assert script.launch(f"--run-dir A --save-hf {template} {more} train.py ...") == [5]
+        with EventLog(Path("A/events.jsonl")) as log:
+            log.append("run_finished", rollouts=script.args.num_rollout)

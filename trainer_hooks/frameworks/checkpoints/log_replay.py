@@ -104,6 +104,10 @@ class LogReplay:
         if event.get("kept") != "until_next":
             self.exports.append((event["rollout_id"], *self._exports_to["actor"]))
 
+    def _on_run_finished(self, event: Event) -> None:
+        if self.accepted:  # A launch that finds its run finished exports without a save.
+            self.exports.append((max(self.accepted), *self._exports_to["actor"]))
+
     def _on_checkpoint(self, event: Event) -> None:
         is_written = event.get("seconds") is not None  # A resume also logs the checkpoint that it has loaded.
         self.has_checkpoint |= not (is_written and any(event["steps"].values()))
