@@ -256,3 +256,10 @@ def test_a_finished_run_owns_the_export_that_it_has_added(template):
         assert script.launch(f"--run-dir A --save-hf {template} {more} train.py ...") == [5]
         with EventLog(Path("A/events.jsonl")) as log:
             log.append("run_finished", rollouts=script.args.num_rollout)
+
+
+def test_no_file_names_a_script_checkpoint_that_was_moved_aside():
+    script = finished()
+    position_file("A/checkpoints", 5).unlink()
+    assert script.launch("--run-dir A --ckpt-step 3 train.py ...", 0) == [3]
+    assert rollouts_in("A/checkpoints") == [1, 3] and not Path("A/checkpoints", SCRIPT_TRACKER).exists()
