@@ -263,3 +263,20 @@ def test_no_file_names_a_script_checkpoint_that_was_moved_aside():
     position_file("A/checkpoints", 5).unlink()
     assert script.launch("--run-dir A --ckpt-step 3 train.py ...", 0) == [3]
     assert rollouts_in("A/checkpoints") == [1, 3] and not Path("A/checkpoints", SCRIPT_TRACKER).exists()
+
+
+@pytest.mark.parametrize("save", ["own", "A/checkpoints"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "train.py ... --run-dir B --load A/checkpoints --save B/checkpoints",
+        "train.py --run-dir A ... --run-dir B --load A/checkpoints --save B/checkpoints",
+        "--run-dir B --from A/checkpoints train.py ...",
+    ],
+)
+def test_the_recipes_for_coming_back_to_the_plugin(command, save):
+    Launched().launch("--run-dir A train.py ...", 2)
+    Script(".", load="A/checkpoints", save="A/checkpoints").run_alone(2)
+    script = Launched()
+    script.words = script.words.replace("--load own --save own", f"--load A/checkpoints --save {save}")
+    assert [script.launch(command, 2) for _ in range(2)] == [[3], [5]]
