@@ -49,6 +49,12 @@ def last_beat(directory: Path) -> float:
     return _read(directory)[0]
 
 
+def keeps_beating(directory: Path) -> bool:
+    """Return whether a driver of this run is alive on any node. A killed one leaves a beat too, so this awaits the next."""
+    at, _ = beat = _read(directory)
+    return time.time() - at < MISSED_S and _is_renewed(directory.absolute(), beat)
+
+
 def other_driver(directory: Path) -> str:
     """Return the name of another node on which a driver of this run is alive, or "".
 

@@ -14,7 +14,7 @@ from saving_runs import Script, rollouts_in
 from test_lean_steps import options
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.events.heartbeat import HEARTBEAT_FILE
+from trainer_hooks.events import heartbeat
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
 from trainer_hooks.frameworks.checkpoints import resume
@@ -272,10 +272,13 @@ def test_values_that_the_ranks_derive_are_no_changes():
     assert described[0].keys() == {"--lr", "--num-rollout", "--lr-decay-iters", "--weight-decay-incr-style"}
 
 
-def test_a_launch_script_is_not_previewed_beside_its_live_run(tmp_path):
+def test_a_launch_script_is_not_previewed_beside_its_live_run(tmp_path, monkeypatch, request):
+    monkeypatch.setattr(heartbeat, "_PERIOD_S", 0.3)
     options = ["--run-dir", str(tmp_path), "--dry-run"]
     refuse_preview_of_live_run(options)
-    (tmp_path / HEARTBEAT_FILE).write_text(str(time.time()))
+    (tmp_path / heartbeat.HEARTBEAT_FILE).write_text(f"{time.time()} node")
+    refuse_preview_of_live_run(options)  # A scheduler requeues a killed job at once.
+    request.addfinalizer(heartbeat.Heartbeat(tmp_path).stop)
     for more in ("--dry-run", "--num-rollout 0", ""):
         with pytest.raises(ConfigError, match="would end the active run"):
             refuse_preview_of_live_run([*options[:2], *more.split()])

@@ -15,14 +15,13 @@ import atexit
 import os
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError, raise_if
 from trainer_hooks.arguments import RunPoint, run_point
-from trainer_hooks.events.heartbeat import MISSED_S, last_beat
+from trainer_hooks.events.heartbeat import keeps_beating
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import load_options
@@ -230,9 +229,7 @@ def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
     """Raise ConfigError for any use of a launch script while its run is active, as such scripts kill Ray first."""
     given, _ = _read(job_options, f"{RUN_DIR} --output-dir")
     for directory in given.run_dir[-1:] + given.output_dir[-1:]:
-        if time.time() - last_beat(Path(directory)) < MISSED_S and not (
-            (turn := last_turn(directory)) and is_end(turn)
-        ):
+        if not ((turn := last_turn(directory)) and is_end(turn)) and keeps_beating(Path(directory)):
             problem = (
                 f"this would end the active run in {directory} without a save, because a launch script restarts Ray"
             )
