@@ -257,7 +257,7 @@ def test_a_correct_run_with_the_readmes_options_prints_no_warning(trial, tmp_pat
         script.write_text(scripts[0].read_text().replace("--scratch-dir", "--run-dir"))
         launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *scripts]
     run, log = tmp_path / "run", tmp_path / "output.log"
-    options = f"{README_OPTIONS[case]} --num-rollout 5"
+    options = f"{README_OPTIONS[case]} --num-rollout 5 --load="  # The script's own run is under way.
     with trial.terminal.run(f"{launch}launch {run} {options}", scripts, log) as process:
         status = process.wait()
     output = log.read_text()

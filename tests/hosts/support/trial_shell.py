@@ -81,7 +81,7 @@ class Shell:
     def __init__(self, directory, nodes):
         self.root, self.checkout, self._stubs = directory / "root", directory / "checkout", directory / "bin"
         shutil.copytree(CHECKOUT / "scripts", self.checkout / "scripts")
-        shutil.copy(CHECKOUT / "train.py", self.checkout)
+        (self.checkout / "train.py").symlink_to(CHECKOUT / "train.py")  # A copy would count as the user's script.
         self.variables = {
             "TRIAL": str(directory / "trial"),
             "MODEL": str(self.root / _PLACES[FRAMEWORK][0]),
