@@ -114,6 +114,7 @@ def test_a_server_that_follows_the_derived_flag_is_noticed(experts, monkeypatch)
     assert scripts.alone(unasked_with, experts, "--colocate") == {"use_cuda_graphs_for_non_decode_steps": (False, True)}
 
 
+@pytest.mark.only("slime")  # The table of Miles is that of a release which builds its servers' commands elsewhere.
 @pytest.mark.timeout(1200)
 def test_every_accepted_script_gets_the_benchmarks_engine(monkeypatch):
     monkeypatch.setattr(scripts, "estimate_memory", unasked)  # It gets the options of each accepted script.

@@ -57,6 +57,7 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
     assert torch.equal(read["model.norm.weight"], norm) and len(read) == 2
 
 
+@pytest.mark.only("slime-v0.4.0", "miles-v0.2.1")
 @pytest.mark.timeout(1200)
 def test_script_table_is_up_to_date() -> None:
     written = Path(__file__).parents[2] / f"docs/reference/scripts_{FRAMEWORK}.md"
@@ -64,6 +65,7 @@ def test_script_table_is_up_to_date() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.only("slime", "miles-v0.1.0")
 @pytest.mark.timeout(1800)
 def test_every_script_that_one_cell_accepts_gets_a_plan() -> None:
     """The table of scripts says how many cells each allows."""

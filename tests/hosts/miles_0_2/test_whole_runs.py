@@ -105,7 +105,7 @@ def test_a_killed_rank_and_lean_steps_train_the_weights_of_miles_alone(experimen
         wait()
         ranks(run)[0].kill()
         run.until(lambda: run.events("cell_dead"))
-    assert [outcome for outcome, _ in endings(run)] == ["restarting"]
+    assert [outcome for outcome, _ in endings(run)] == ["restarting"] and len(run.events("nodes_suspected")) == 1
     assert audit(run.events()).problems == [] and run.events()[-1].kind == "run_finished"
     check_weights(run.saves, alone(KL))
     assert {0} <= run.metrics("train/kl_loss").keys() < set(range(ROLLOUTS)), "lean rollouts omit the reference"

@@ -394,6 +394,12 @@ def read_script(path: Path, words: list[str], checkout: Path, directory: Path) -
         os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = "1"
     command = _command_of(words) if RECORDED else submitted(path, words, checkout, directory)
     options = command[next(i for i, word in enumerate(command) if word.endswith(".py")) + 1 :]
+    if RECORDED:  # The recording lacks the script's PYTHONPATH, the files that it writes, and its required arguments.
+        sys.path.append(str(path.parent))
+        for flag, word in list(pairwise(options)):
+            if word == "None" or flag == "--eval-config":
+                del options[options.index(flag) : options.index(flag) + 2]
+                options += ["--eval-prompt-data", "data", "data.jsonl"] * (flag == "--eval-config")
     model = config(options, checkout)
     os.chdir(checkout)
     import_from(checkout)

@@ -16,6 +16,8 @@ from miles.ray.specs.rollout import ROLLOUT_EXECUTOR_POOL_ID
 from miles.ray.specs.train import TRAINER_CONCURRENCY_GROUPS
 
 from megatron_rollout.patches import Original
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.supervision.diagnosis import Cause
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.directories import path_of
@@ -25,7 +27,7 @@ from trainer_hooks.frameworks.checkpoints.retention import taken_path
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
-from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch
+from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch, process_of
 from trainer_hooks.frameworks.driver.shares import sample_ids
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.miles_0_2.engines import InferenceHandle, servers, watch_servers
@@ -34,6 +36,7 @@ from trainer_hooks.frameworks.miles_0_2.role import ROLLOUT, Role, TrainerHandle
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched
 from trainer_hooks.frameworks.restart.launches import end_before_teardown
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
@@ -162,6 +165,14 @@ class RunCheckpointer(PeriodicCheckpointer):
             self._positions.remove(earlier)
         self._positions.append(rollout_id)
 
+    def _suspect_nodes(self, error: BaseException | None) -> None:
+        """Let a restart prefer other nodes than those of the dead cells or servers that have ended the launch."""
+        if isinstance(error, NoLiveCells | NoLiveEngines):
+            pools = [role.pool for role in _roles()] if isinstance(error, NoLiveCells) else [servers]
+            dead = [actor for pool in pools for cell in pool.cells.values() if not cell.alive for actor in cell.actors]
+            cause = error.diagnosis.cause if isinstance(error, NoLiveCells) else Cause.UNKNOWN
+            self._actor.run.relocation.suspect((process_of(actor)[1] for actor in dead), cause)
+
     async def close(self, succeeded: bool) -> None:
         """End the launch. Miles stops its trainer right after this."""
         actor, run = self._actor, self._actor.run
@@ -174,6 +185,8 @@ class RunCheckpointer(PeriodicCheckpointer):
                     role.saver.complete_pending()
                 if actor.next_rollout >= actor.args.num_rollout:
                     run.log.append("run_finished", rollouts=actor.args.num_rollout)
+            else:
+                self._suspect_nodes(sys.exception())
             end_before_teardown(None if succeeded else sys.exception())
         finally:
             for role in _roles() if actor.args.use_wandb else ():
