@@ -14,14 +14,15 @@ from megatron.core.dist_checkpointing.dict_utils import nested_values
 from megatron.core.dist_checkpointing.mapping import ShardedTensor, apply_factories
 from one_step import ONE_STEP, StepActor, batch_of, make_job
 from trial_runs import with_transformer_engine
+from worker_ranks import after_one_step
 from worlds import Harness, World, answers, call, without_failures
 
 from tests.chaos.testbed.experts import replace_by_experts
-from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.inherited_faults import handle_inherited_faults
 
-pytestmark = [pytest.mark.transformer_engine, pytest.mark.only("slime", "miles-v0.1.0")]
+pytestmark = pytest.mark.transformer_engine
 
 #: The relative error of any tensor's gradient. All runs compute in float32.
 TOLERANCE = 1e-4
@@ -50,8 +51,10 @@ class LayoutActor(StepActor):
 
     def init(self, args, role, *arguments, **options):
         start = super().init(args, role, *arguments, **options)
-        if role == "critic":  # It has no checkpoint, and Megatron's initial values depend on the layout.
+        if role == "critic" or FRAMEWORK == "miles":  # These load nothing, and initial values depend on the layout.
             self._set_seeded_weights()
+        if role == "actor" and "actor" in self.weights_backuper.backup_tags:
+            self.weights_backuper.backup("actor")
         self.optimizer.step = functools.partial(self._record_shards, self.optimizer.step)
         return start
 
@@ -102,6 +105,9 @@ def gradient(tmp_path_factory):
             role == "critic"
         )
         options = functools.partial(with_transformer_engine, gpus=ranks)
+        if IS_MILES_0_2:  # It has no fault that we correct.
+            words, log = options(job_of(family), *more.split(), "--no-offload-train"), job_of(family) / "ranks.log"
+            return sum(after_one_step(LayoutActor, words, role, ranks, log, "shards"), [])
         with Harness(job_of(family), *more.split(), options=options, add=add_launcher_arguments) as host:
             prepare(host.args)
             host.args.offload_train = False

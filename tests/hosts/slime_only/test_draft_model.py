@@ -1,25 +1,36 @@
 """slime's weight updates reach SGLang's policy, and a draft model only if that is the policy's MTP head."""
 
+import pickle
 from argparse import Namespace
+from base64 import b64encode
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pydantic
 import pytest
 import requests
+import sglang_servers
 import torch
 from framework_modules import framework_module
 from installed_framework import installed, start
+from safetensors.torch import load_file
 from scripts import alone
 
+from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.testbed.job import options
+from tests.image.draft_checks import by_model
 from trainer_hooks.frameworks.slime_0_4.draft_model import target_only
 
-pytestmark = pytest.mark.contract
 UPDATES = {
     "tensor": ("UpdateWeightsFromTensorReqInput", [[""]]),
     "distributed": ("UpdateWeightsFromDistributedReqInput", [["name"], [torch.float32], [[1]], "group"]),
 }
+
+
+def client(engine_class, port):
+    engine = engine_class(Namespace(), 0)
+    engine.node_rank, engine.server_host, engine.server_port = 0, "127.0.0.1", port
+    return engine
 
 
 def updated_models(engine_class, source, monkeypatch):
@@ -50,17 +61,43 @@ def updated_models(engine_class, source, monkeypatch):
 
     monkeypatch.setattr(requests, "post", post)
     monkeypatch.setattr(torch.distributed, "barrier", lambda group: None)
-    engine = engine_class(Namespace(), 0)
-    engine.node_rank, engine.server_host, engine.server_port = 0, "127.0.0.1", 0
-    getattr(engine, f"update_weights_from_{source}")(*arguments)
+    getattr(client(engine_class, 0), f"update_weights_from_{source}")(*arguments)
     return loaded
 
 
+@pytest.mark.contract
 def test_only_the_policy_loads_an_update(monkeypatch):
     stock = framework_module("backends.sglang_utils.sglang_engine").SGLangEngine
     assert "draft" in updated_models(stock, "tensor", monkeypatch)
     for source in UPDATES:
         assert updated_models(target_only(stock), source, monkeypatch) == ["target"]
+
+
+@pytest.mark.slow
+def test_a_real_server_keeps_its_draft_model_through_two_updates(dense, tmp_path):
+    stock = framework_module("backends.sglang_utils.sglang_engine").SGLangEngine
+    flags = f"""--speculative-algorithm STANDALONE --speculative-draft-model-path {dense}/hf --speculative-num-steps 1
+        --speculative-eagle-topk 1 --speculative-num-draft-tokens 2"""
+    port, log, weights = sglang_servers.free_port(), tmp_path / "log", load_file(dense / "hf/model.safetensors")
+    process = sglang_servers.start(dense / "hf", log, port, *flags.split())
+
+    def checksums_after(engine_class, shift):
+        engine, tensors = client(engine_class, port), [(name, value + shift) for name, value in weights.items()]
+        assert engine.update_weights_from_tensor([b64encode(pickle.dumps(tensors)).decode()])["success"]
+        return checksums(engine)
+
+    def checksums(engine):
+        return by_model(engine.check_weights("checksum")["ranks"][0]["checksums"])
+
+    try:
+        wait_until(lambda: process.poll() is not None or "fired up" in log.read_text(), sglang_servers.START_S, 0.2)
+        assert process.poll() is None, log.read_text()[-4000:]
+        kept = [checksums(client(stock, port)), *(checksums_after(target_only(stock), shift) for shift in (1, 2))]
+        assert len({one["policy"] for one in kept}) == 3 and len({one["draft"] for one in kept}) == 1
+        assert checksums_after(stock, 3)["draft"] != kept[0]["draft"], "slime alone overwrites it"
+    finally:
+        process.kill()
+        process.wait()
 
 
 def is_protected(argv):

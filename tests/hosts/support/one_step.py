@@ -16,7 +16,7 @@ from unrounded_gradient import use_unfused_cross_entropy
 from worlds import Harness, TrainActor, World, answers, call, without_failures
 
 from tests.chaos.testbed import job as jobs
-from trainer_hooks.frameworks.options.args import add_launcher_arguments, smallest_cell
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.process import gradients
 
@@ -34,7 +34,7 @@ class StepActor(TrainActor):
 
     def init(self, args: Any, *arguments: Any, **options: Any) -> Any:
         # Miles' fused cross entropy rounds its gradient to bfloat16. A temperature or an entropy makes it round twice.
-        if not args.bf16 or args.rollout_temperature != 1 or args.entropy_coef:
+        if not getattr(args, "backend", args).bf16 or args.rollout_temperature != 1 or args.entropy_coef:
             use_unfused_cross_entropy()
         start = super().init(args, *arguments, **options)
         step = self.optimizer.step
@@ -135,7 +135,8 @@ def started(
 
 def batch_of(host: Harness) -> Any:
     args = host.args
-    return host.batch(0, args.world_size // smallest_cell(args), args.context_parallel_size)
+    replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size * args.context_parallel_size
+    return host.batch(0, args.world_size // replica, args.context_parallel_size)
 
 
 def step_alone(job: Path, more: str, ranks: int = 1, **options: Any) -> Outcome:

@@ -4,6 +4,8 @@ Each process of the real package chooses its tiles by timing them, and the tiles
 TP rank rounds some gradients differently.
 """
 
+import inspect
+
 import torch
 from megatron.core import parallel_state
 
@@ -21,9 +23,12 @@ def chunk_gated_delta_rule(q, k, v, *, g, beta, cu_seqlens, use_qk_l2norm_in_ker
     from transformers.models.qwen3_next.modeling_qwen3_next import torch_chunk_gated_delta_rule
 
     def rule(*parts):
-        return torch_chunk_gated_delta_rule(*parts, use_qk_l2norm_in_kernel=use_qk_l2norm_in_kernel)[0]
+        plain = inspect.unwrap(torch_chunk_gated_delta_rule)  # Newer releases wrap it to call this package.
+        return plain(*parts, use_qk_l2norm_in_kernel=use_qk_l2norm_in_kernel)[0]
 
     if q.requires_grad and parallel_state.get_tensor_model_parallel_rank():
         for x in (q, k, v):
             x.register_hook(_rounded_by_rank)
+    if (group := v.shape[2] // q.shape[2]) > 1:  # Several value heads share a key head.
+        q, k = q.repeat_interleave(group, 2), k.repeat_interleave(group, 2)
     return on_each_sequence(rule, (q, k, v, g, beta), cu_seqlens, cp_context), None
