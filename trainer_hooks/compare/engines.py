@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from megatron_rollout.config.engine import ENGINE_FLAGS
 from megatron_rollout.config.flags import Number, count, option_group
-from megatron_rollout.serve.speculation_flags import BY_DEFAULT
+from megatron_rollout.serve.speculation_flags import BLOCK_DRAFTERS, BY_DEFAULT
 from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
 from trainer_hooks.frameworks.servers.drafts import makes_ngram_drafts
 
@@ -155,6 +155,9 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
                 f"{name}: compare cannot start several kinds of servers; start them yourself, and give --url"
             )
     passed = {name: values for name, values in (others | changed).items() if is_passed_on(name)}
+    if kind == MEGATRON and "".join(passed.get("--sglang-speculative-algorithm", ())).upper() in BLOCK_DRAFTERS:
+        # Our engine would refuse these, and competes with its n-grams.
+        passed = {name: values for name, values in passed.items() if not name.startswith("--sglang-speculative-")}
     size, stages = args.rollout_num_gpus_per_engine, args.sglang_pp_size
     if (gpus or size) % size or size % stages:
         raise ValueError(

@@ -61,7 +61,7 @@ def record(script, derived=(), seconds=(90.0, 10.0, 11.0), metrics=None, samples
     numbers = "rollout-num-gpus rollout-batch-size over-sampling-batch-size sglang-dp-size sglang-tp-size"
     texts = """hf-checkpoint custom-rollout-log-function-path rollout-backend sglang-router-policy sglang-api-key
         router-api-key sglang-cuda-graph-backend-prefill wandb-key"""
-    switches = "colocate partial-rollout router-dp-aware sglang-enable-dp-attention"
+    switches = "colocate partial-rollout use-score-centering router-dp-aware sglang-enable-dp-attention"
     for names, kind in ((numbers, {"type": int}), (texts, {}), (switches, {"action": "store_true"})):
         for name in names.split():
             parser.add_argument(f"--{name}", **kind)
@@ -141,7 +141,7 @@ def test_sglang_loses_its_prefill_graphs_only_where_the_framework_takes_them(fra
 
 def test_a_recording_needs_no_options():
     script = """--colocate --sglang-dp-size 2 --sglang-enable-dp-attention --sglang-cuda-graph-bs 1 2 --partial-rollout
-        --rollout-batch-size 32 --over-sampling-batch-size 64 --rollout-temperature 0.7 --rollout-stop a b
+        --rollout-batch-size 32 --over-sampling-batch-size 64 --rollout-temperature 0.7 --rollout-stop a b --use-score-centering
         --sglang-api-key SECRET --router-api-key SECRET --wandb-key SECRET --sglang-model-override"""
     # --debug-rollout-only resets `colocate`.
     derived = dict(colocate=False, rollout_num_gpus=32, router_dp_aware=True, sglang_router_policy="manual")
@@ -152,7 +152,8 @@ def test_a_recording_needs_no_options():
     settings, (sglang, megatron) = comparison.settings, comparison.engines
     assert (len(comparison.recordings), comparison.whole, settings.checkpoint) == (3, 8, "MODEL")
     assert [settings.sampling[name] for name in ("temperature", "top_k", "stop")] == [0.7, -1, ["a", "b"]]
-    assert (settings.over_sampling, settings.not_followed) == (OverSampling(2.0, 0.25), ["--partial-rollout"])
+    assert settings.over_sampling == OverSampling(2.0, 0.25)
+    assert settings.not_followed == ["--partial-rollout", "--use-score-centering"]
     assert by_name(sglang.router_flags) == {"--dp-aware": [], "--policy": ["manual"]}
     flags = by_name(sglang.flags)
     expected = {"--dp-size": ["2"], "--enable-dp-attention": [], "--cuda-graph-bs": ["1", "2"], "--tp-size": ["1"]}

@@ -49,6 +49,11 @@ def test_each_engine_gets_the_scripts_options_and_a_variant_changes_only_its_own
     )
 
 
+def test_only_sglang_gets_a_block_drafter():
+    sglang, megatron = engines("--sglang-speculative-algorithm", "DSPARK", "--sglang-speculative-draft-model-path", "D")
+    assert {"DSPARK", "D"} <= set(sglang.flags) and not {"DSPARK", "D"} & set(megatron.flags)
+
+
 def test_eight_servers_and_their_router_get_ports_that_sglang_accepts_and_nobody_else_has():
     """SGLang 0.5.15 checks its port plus 10,000. With attention DP, it binds seven ports from --dist-init-addr on."""
     with socket.create_server(("127.0.0.1", free_ports(1)[0] + 3)) as taken:

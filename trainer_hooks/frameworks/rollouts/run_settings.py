@@ -30,7 +30,7 @@ COMMENT_KEY = "megatron_rollout_settings"
 #: Options that change the servers' load, but that a replay cannot reproduce.
 NOT_FOLLOWED = (
     *("--partial-rollout", "--max-rollouts-ahead", "--fully-async", "--use-miles-router"),
-    *("--lora-rank", "--fp16", "--use-rollout-indexer-replay"),
+    *("--lora-rank", "--fp16", "--use-rollout-indexer-replay", "--use-score-centering"),
 )
 #: These are saved even with their default values, which differ between the frameworks or may change.
 _ALWAYS = (
