@@ -105,7 +105,7 @@ def gradient(tmp_path_factory):
             role == "critic"
         )
         options = functools.partial(with_transformer_engine, gpus=ranks)
-        if IS_MILES_0_2:  # It has no fault that we correct.
+        if IS_MILES_0_2:
             words, log = options(job_of(family), *more.split(), "--no-offload-train"), job_of(family) / "ranks.log"
             return sum(after_one_step(LayoutActor, words, role, ranks, log, "shards"), [])
         with Harness(job_of(family), *more.split(), options=options, add=add_launcher_arguments) as host:
@@ -137,7 +137,7 @@ def cases():
     for family in FAMILIES:
         for role in ("actor", "critic"):
             for layout in ("packed", "tp", "cp", "pp", *["ep"] * ("moe" in family or "next" in family)):
-                is_quick = role == "actor" and (family, layout) in (("qwen3", "tp"), ("qwen3_5", "cp"))
+                is_quick = (family, role, layout) in (("qwen3", "critic", "tp"), ("qwen3_5", "actor", "cp"))
                 yield pytest.param(family, role, layout, marks=[] if is_quick else [pytest.mark.slow])
     yield pytest.param("qwen3_5", "actor", "cp4", marks=pytest.mark.slow)
 

@@ -1,11 +1,15 @@
 """Let the train actors of Miles v0.2.1, whose options are sliced by worker, take one step in a `World`."""
 
+import functools
 import sys
 from types import SimpleNamespace
 from unittest import mock
 
 from framework_modules import framework_module
 from worlds import World, answers, call, without_failures
+
+from trainer_hooks.frameworks.adapter import installed_adapter
+from trainer_hooks.frameworks.launcher.launch import install
 
 
 class WorkerRank:
@@ -33,11 +37,19 @@ class WorkerRank:
         samples, metadata = framework_module("ray.rollout.debug_data").load_debug_rollout_data(self._run, 0)
         batch = conversion.convert_samples_to_train_data(self._run, samples, metadata, None, None)
         shards = conversion.split_train_data_by_dp(self._run, batch, self.train_parallel_config)
-        self.train(0, [SimpleNamespace(payload=shard) for shard in shards])
+        store = framework_module("utils.object_store").get_instance()
+        store.put = lambda value, value_spec=None: SimpleNamespace(payload=value)  # No Ray is running.
+        self.train(0, list(map(store.put, shards)))
+
+
+@functools.cache
+def _install_launcher():
+    install(installed_adapter("miles"))
 
 
 def after_one_step(actor, words, role, ranks, log, method):
     """Return what `method` of each rank answers after the first rollout's step."""
+    _install_launcher()
     with mock.patch.object(sys, "argv", ["train.py", *words]):
         run = framework_module("utils.arguments").parse_args()
     world = World(type(actor.__name__, (WorkerRank, actor), {}), run, ranks, log, role)

@@ -10,6 +10,7 @@ from typing import Any
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
 from trainer_hooks.frameworks.miles_0_1.targets import ManagerTargets
+from trainer_hooks.frameworks.miles_0_2.faults import VALUE_BIAS
 from trainer_hooks.frameworks.options.inherited_faults import Fault, grades_without_box, weights_without_tis
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -78,6 +79,7 @@ def _replays_batched_rows(args: Namespace) -> bool:
 FAULTS = (
     weights_without_tis("miles/backends/training_utils/loss_hub/corrections.py", "or use a function of your own"),
     grades_without_box("miles/rollout/rm_hub/__init__.py", f"leave out the prefix boxed_, or {_UPGRADE}"),
+    VALUE_BIAS,
     Fault(
         options="--use-rollout-logprobs",
         effect="the difference between the trainer's and the rollout's logprobs is logged as 0",

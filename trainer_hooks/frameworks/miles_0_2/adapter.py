@@ -14,17 +14,15 @@ from typing import Any
 from megatron_rollout.patches import Original, patched
 from trainer_hooks.frameworks.adapter import Adapter, NamedTensors
 from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.miles_0_2.faults import FAULTS
 from trainer_hooks.frameworks.miles_0_2.options import problems_with
 from trainer_hooks.frameworks.miles_0_2.rules import RULES
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.inherited_faults import weights_without_tis
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.targets import Feature
 
 logger = logging.getLogger(__name__)
-
-_CORRECTIONS = "miles.backends.training_utils.loss.hub.corrections"
 
 
 class MilesAdapter(Adapter):
@@ -89,7 +87,7 @@ class _WorkerAdapter(MilesAdapter):
     saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
     targets = WorkerTargets
     rules = RULES
-    faults = (weights_without_tis(f"{_CORRECTIONS.replace('.', '/')}.py", "or use a function of your own"),)
+    faults = FAULTS
     refusals = {
         Feature.AHEAD: "Miles v0.2.1 has its own way to run ahead, which is train_async.py with --fully-async",
         Feature.DUMP_SETTINGS: "the dumps of Miles v0.2.1 hold no settings",
@@ -98,7 +96,7 @@ class _WorkerAdapter(MilesAdapter):
     }
     derived_options = ("run_uuid", "requested_load", "api_server_port", "save_debug_event_data")
     native_features = (Feature.CELLS, Feature.LOW_MEMORY)
-    tis_module = _CORRECTIONS
+    tis_module = "miles.backends.training_utils.loss.hub.corrections"
     position_file = "rollout/{}/data_source/state.pt"
     omits_zero_advantages = True
 
