@@ -141,7 +141,8 @@ def test_sglang_loses_its_prefill_graphs_only_where_the_framework_takes_them(fra
 
 def test_a_recording_needs_no_options():
     script = """--colocate --sglang-dp-size 2 --sglang-enable-dp-attention --sglang-cuda-graph-bs 1 2 --partial-rollout
-        --rollout-batch-size 32 --over-sampling-batch-size 64 --rollout-temperature 0.7 --rollout-stop a b --use-score-centering
+        --rollout-batch-size 32 --over-sampling-batch-size 64 --rollout-temperature 0.7 --rollout-stop a b
+        --use-score-centering
         --sglang-api-key SECRET --router-api-key SECRET --wandb-key SECRET --sglang-model-override"""
     # --debug-rollout-only resets `colocate`.
     derived = dict(colocate=False, rollout_num_gpus=32, router_dp_aware=True, sglang_router_policy="manual")
