@@ -28,7 +28,7 @@ VALUE_BIAS = Fault(
     options="--advantage-estimator ppo with --sequence-parallel",
     effect="each TP rank trains the value head's bias on its own part of the tokens, so the ranks' values drift apart",
     upstream="None; slime has the correction",
-    applies=lambda args: args.use_critic and args.train_backend == "megatron" and view(args).sequence_parallel,
+    applies=lambda args: args.use_critic and args.train_backend == "megatron" and view(args)["sequence_parallel"],
     file=f"{_PROVIDER.replace('.', '/')}.py",
     lacks="bias.sequence_parallel",
     correction=f"{__name__}.sum_value_bias_gradients",
