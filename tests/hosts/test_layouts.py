@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from delta_job import delta_options, replace_by_delta
+from environment import RELEASE
 from megatron.core.dist_checkpointing.dict_utils import nested_values
 from megatron.core.dist_checkpointing.mapping import ShardedTensor, apply_factories
 from one_step import ONE_STEP, StepActor, batch_of, make_job
@@ -104,6 +105,8 @@ def gradient(tmp_path_factory):
         more = f"{ONE_STEP} --micro-batch-size 4 {of_family} {of_layout}" + " --advantage-estimator ppo" * (
             role == "critic"
         )
+        if RELEASE == "slime-v0.3.1":  # It cannot load slices of experts from a Hugging Face folder.
+            more += " --expert-tensor-parallel-size 1"
         options = functools.partial(with_transformer_engine, gpus=ranks)
         if IS_MILES_0_2:
             words, log = options(job_of(family), *more.split(), "--no-offload-train"), job_of(family) / "ranks.log"

@@ -61,6 +61,12 @@ OF_SERVER = {
             "nucleus",
         ),
         Difference(
+            "`top_logprobs_num` without `return_text_in_logprobs`, in the images of slime v0.4.0 and later",
+            "Returns packed arrays in `output_topk_*`",
+            "Returns `output_top_logprobs`, unless the server has `--enable-score-centering`",
+            "Only slime's patch packs them, and only score centering reads them. The launcher then passes that flag.",
+        ),
+        Difference(
             "A seed",
             "Takes effect with deterministic inference",
             "Always takes effect, and gives other tokens of the same distribution",

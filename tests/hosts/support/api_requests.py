@@ -6,7 +6,7 @@ The models have one token for each of a-z, 0-9 and the space, and a context of `
 import json
 from array import array
 from base64 import b64decode
-from itertools import product
+from itertools import batched, product
 
 CONTEXT = 128
 EOS = 1
@@ -244,9 +244,22 @@ def answer(http, name, route, body):
     else:
         events = [json.loads(line[5:]) for line in reply.text.splitlines() if line.startswith("data: {")]
         content = events[-1] if route == "/generate" else _joined(events)
+    for reply in content if isinstance(content, list) else [content]:
+        if isinstance(reply, dict) and "output_topk_shape" in reply.get("meta_info", ()):
+            _unpack_top_logprobs(reply["meta_info"])
     if name.startswith("nucleus:"):
         content = {"nucleus": sorted(array("i", b64decode(content["meta_info"]["top_p_token_ids"])))}
     return {"status": reply.status_code, "body": content}
+
+
+def _unpack_top_logprobs(meta):
+    """Undo the packing of slime v0.4.0's SGLang, so that the values are compared."""
+    ids, logprobs = (
+        array("i", b64decode(meta.pop("output_topk_token_ids"))),
+        b64decode(meta.pop("output_topk_log_probs")),
+    )
+    entries = [[logprob, token, None] for logprob, token in zip(array("f", logprobs), ids, strict=True)]
+    meta["output_top_logprobs"] = list(map(list, batched(entries, meta.pop("output_topk_shape")[1])))
 
 
 def _joined(events):
