@@ -91,8 +91,15 @@ def test_a_tree_gets_the_newest_adapter_unless_it_has_an_older_releases_file(imp
 def test_an_adapter_needs_rows_for_each_option_that_it_does_not_refuse(release):
     chosen = adapter_of(*release)
     covered = {feature for row in chosen.targets.rows() for feature in row.features}
-    assert {feature for feature in Feature if feature.startswith("--")} <= covered | chosen.refusals.keys()
-    assert all(row.module.startswith(f"{chosen.package}.") for row in chosen.targets.rows())
+    assert {feature for feature in Feature if feature.startswith("--")} <= {
+        *covered,
+        *chosen.refusals,
+        *chosen.native_features,
+    }
+    assert all(
+        row.module.startswith((chosen.package + ".", type(chosen).__module__.removesuffix("adapter")))
+        for row in chosen.targets.rows()
+    )
 
 
 LOSS = '''

@@ -73,7 +73,7 @@ def test_a_piece_of_a_long_list_has_few_items():
 
 
 def test_a_long_body_is_served_and_its_error_has_a_place():
-    start = '{"unused": [' + '"é",' * 300_000
+    start = '{"mm_hashes": [' + '"é",' * 300_000  # The server ignores this field.
     with served(FakeEngine()) as handle:
         good, bad, deep = (
             httpx.post(f"{handle.url}/generate", content=start + end, headers={"content-type": "application/json"})

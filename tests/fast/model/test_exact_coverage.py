@@ -63,9 +63,7 @@ def test_the_manual_names_the_models_whose_scripts_accept_the_option():
     docs = Path(__file__).parents[3] / "docs"
     tables = "".join(path.read_text() for path in docs.glob("reference/scripts_*.md"))
     accepted = set(re.findall(r"(?m)^\| \S+ \| (\w+) \|.* \| yes(?: \| [^|]+){3} \|$", tables))
-    sentence = re.search(
-        r"The mode covers (.*?),\sincluding", (docs / "reference/true_on_policy.md").read_text(), re.S
-    )[1]
+    sentence = re.search(r"\| Models \| (.*?), including", (docs / "reference/true_on_policy.md").read_text())[1]
     types = {"Qwen2": {"qwen2"}, "Qwen3": {"qwen3", "qwen3_moe"}, "MiMo": {"mimo"}}
     types |= {"Qwen3-Next": {"qwen3_next"}, "Qwen3.5": {"qwen3_5", "qwen3_5_moe"}}
     types |= {"GLM-4": {"glm4"}, "GLM-4.5": {"glm4_moe"}, "Llama": set(), "Mixtral": set()}  # The last have no script.

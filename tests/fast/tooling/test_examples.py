@@ -23,10 +23,9 @@ def examples(page):
 def test_every_example_has_a_test():
     pages = [str(page.relative_to(ROOT)) for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))]
     # tests/fast/images/test_image_server.py runs the example of the HTTP API, which needs a vision model.
-    # tests/hosts/lora runs that of Miles, which needs a saved adapter.
     names = [
         "design/contributing",
-        *(f"reference/{name}" for name in ("frameworks", "generation", "http_api", "patches")),
+        *(f"reference/{name}" for name in ("generation", "http_api", "patches")),
     ]
     tested = [f"docs/{name}.md" for name in names]
     assert sorted(page for page in pages for _ in examples(page)) == tested

@@ -136,7 +136,7 @@ def warnings(caplog):
     return caplog
 
 
-@pytest.mark.parametrize(("info", "named"), [({"plugin_version": "0.1.5"}, "0.1.5"), ({}, "0.2.0")])
+@pytest.mark.parametrize(("info", "named"), [({"plugin_version": "0.1.5"}, "0.1.5"), ({}, "an unknown release")])
 def test_a_server_of_another_release_is_refused(monkeypatch, info, named):
     reply = httpx.Response(200, json={"backend": "megatron"} | info, request=httpx.Request("GET", "http://node:1"))
     monkeypatch.setattr(httpx.Client, "send", lambda *_, **__: reply)

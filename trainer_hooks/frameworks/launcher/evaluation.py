@@ -32,7 +32,7 @@ def leave_run_alone(args: Namespace) -> None:
     new = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     args.output_dir = state.output_dir if state.is_restart else new  # An --output-dir before the script still wins.
     logger.warning("--num-rollout 0 loads --load %s, resumes no run, and logs to %s.", options.load, args.output_dir)
-    if is_same_directory(vars(args).get("save_debug_event_data"), f"{options.save}/events"):
+    if is_same_directory(options["save_debug_event_data"], f"{options.save}/events"):
         args.save_debug_event_data = os.path.abspath(f"{args.output_dir}/events")  # Miles would write into the run's.
     if not options.save_hf:
         return

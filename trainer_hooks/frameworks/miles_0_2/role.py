@@ -200,7 +200,7 @@ class Role(ScheduledSaves):
         directories: Sequence[str],
         *,
         prefer: Cell | None = None,
-        **_: object,
+        settle: object = None,  # Only our own cells wait for a save whose connection has broken.
     ) -> tuple[Cell, list[Any]]:
         """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank)."""
         cause = DeathCause(DeathKind.EXIT)
