@@ -27,7 +27,7 @@ def test_saved_shards_fit_only_their_own_model(two_ranks, checkpoints, tmp_path,
     def check(model):
         layout = {"tensor_model_parallel_size": tp, "pipeline_model_parallel_size": pp}
         layout |= {f"critic_{name}": size for name, size in layout.items()}
-        args = Namespace(hf_checkpoint=str(checkpoints[model]), critic_load=None, **layout)
+        args = Namespace(hf_checkpoint=str(checkpoints[model]), critic_load=None, from_rollout=None, **layout)
         _check_weights(args, tmp_path, ["0.pt", "1.pt"], critic=role == "critic")
 
     two_ranks.run(_save, str(checkpoints[family]), tmp_path, dict(tp=tp, pp=pp, role=role))
