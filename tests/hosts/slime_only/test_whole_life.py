@@ -20,6 +20,7 @@ import torch
 from experiment import SYNTHETIC, Experiment, weights
 from experiment import generate_rollout as synthetic_rollout
 from framework_runs import LIMIT_S, PYTHON, forks, job_processes
+from one_step import SCORE_CENTERING, add_top_logprobs
 
 from megatron_rollout.runtime.ray_utils import send_signal
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, make_job
@@ -31,6 +32,7 @@ ROLLOUTS, RESUMES_AT, NEW_RATE, STOPPED = 4, 2, 2e-3, 130
 #: The other cell then repeats the rollout's second step, with the old logprobs from before the first.
 KILL_A_CELL = f"--inject-fault after_step:SIGKILL:trainer:1@{RESUMES_AT}"
 ENGINE = f"--rollout-backend megatron --rollout-python {PYTHON} --rollout-kv-cache-gb 0.01"
+SGLANG = f"--rollout-backend sglang {' '.join(sglang_servers.OPTIONS)}"
 CPU_OPTIMIZER = "--optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d --use-precision-aware-optimizer"
 #: Prints the cluster's live actors and reserved GPUs, once they are gone or after a while.
 LEFTOVERS = """
@@ -80,7 +82,7 @@ def job(tmp_path_factory):
         for sample in saved["samples"]:
             sample["reward"] *= (sample["group_index"] + rollout) % 2
         torch.save(saved, job / f"{rollout}.pt")
-    return job
+    return add_top_logprobs(job)
 
 
 @contextlib.contextmanager
@@ -165,16 +167,38 @@ def test_with_our_engine(job, alone, tmp_path):
     assert deaths == {"trainer": 1, "rollout": 1}
 
 
-@pytest.mark.only("slime-v0.4.0")
-def test_with_sglang(job, alone, tmp_path):
-    more = f"{ONE_SERVER} {' '.join(sglang_servers.OPTIONS)} --rollout-backend sglang --no-warm-spares"
+@pytest.mark.only("slime-main")
+def test_with_the_loss_of_mains_scripts(job, alone, tmp_path):
+    with cluster() as environment:
+        more = f"{ONE_SERVER} {ENGINE} {SCORE_CENTERING}"
+        deaths = live_through(job, tmp_path, environment, more, alone(environment, SCORE_CENTERING))
+    assert deaths == {"trainer": 1, "rollout": 1}
+
+
+@pytest.fixture
+def with_sglang():
+    """Yield the environment of a Ray node that can start SGLang."""
     try:
         with cluster(sglang_servers.job_variables()) as environment:
-            deaths = live_through(job, tmp_path, environment, more, alone(environment))
+            yield environment
     finally:
         for pid in sglang_servers.forks().forks():
             send_signal(pid, signal.SIGKILL)
+
+
+@pytest.mark.only("slime-v0.4.0")
+def test_with_sglang(job, alone, tmp_path, with_sglang):
+    deaths = live_through(job, tmp_path, with_sglang, f"{ONE_SERVER} {SGLANG} --no-warm-spares", alone(with_sglang))
     assert deaths == {"trainer": 1, "rollout": 1}
+
+
+@pytest.mark.only("slime-v0.4.0")
+def test_a_run_goes_from_our_engine_to_sglang_and_back(job, tmp_path, with_sglang):
+    run = Experiment(job, tmp_path, with_sglang, f"{ONE_SERVER} --no-warm-spares --heartbeat-misses 600")
+    for last, engine in enumerate((ENGINE, SGLANG, ENGINE)):
+        run.launch(f"{engine} --num-rollout {last + 1}")
+        assert run.plan()["Engine"].startswith("SGLang") == (engine == SGLANG)
+        run.check_nothing_is_lost(last)
 
 
 @pytest.mark.only("slime-main")

@@ -99,11 +99,13 @@ def make_job(directory: Path, **shape: Any) -> Path:
 
 def add_top_logprobs(job: Path) -> Path:
     """Give each response token the sampler's top tokens that `SCORE_CENTERING` needs."""
-    saved, generator = torch.load(job / "0.pt"), torch.Generator().manual_seed(0)
-    for sample in saved["samples"]:
-        top = torch.randn(sample["response_length"], 38, generator=generator).log_softmax(-1).topk(8)
-        sample |= {"rollout_topk_token_ids": top.indices.int(), "rollout_topk_log_probs": top.values}
-    torch.save(saved, job / "0.pt")
+    generator = torch.Generator().manual_seed(0)
+    for path in sorted(job.glob("*.pt")):
+        saved = torch.load(path)
+        for sample in saved["samples"]:
+            top = torch.randn(sample["response_length"], 38, generator=generator).log_softmax(-1).topk(8)
+            sample |= {"rollout_topk_token_ids": top.indices.int(), "rollout_topk_log_probs": top.values}
+        torch.save(saved, path)
     return job
 
 
