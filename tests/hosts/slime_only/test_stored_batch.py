@@ -10,7 +10,6 @@ import torch
 
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import Options
-from trainer_hooks.frameworks.slime_0_4 import batches
 
 
 def options(**given):
@@ -71,6 +70,7 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
 
 @pytest.mark.only("slime")
 def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monkeypatch):
+    from trainer_hooks.frameworks.slime_0_4 import batches
     from trainer_hooks.frameworks.stored_batch import STORED
 
     converted, as_tensor = [], torch.as_tensor
