@@ -244,9 +244,9 @@ def answer(http, name, route, body):
     else:
         events = [json.loads(line[5:]) for line in reply.text.splitlines() if line.startswith("data: {")]
         content = events[-1] if route == "/generate" else _joined(events)
-    for reply in content if isinstance(content, list) else [content]:
-        if isinstance(reply, dict) and "output_topk_shape" in reply.get("meta_info", ()):
-            _unpack_top_logprobs(reply["meta_info"])
+    for one in content if isinstance(content, list) else [content]:
+        if isinstance(one, dict) and "output_topk_shape" in one.get("meta_info", ()):
+            _unpack_top_logprobs(one["meta_info"])
     if name.startswith("nucleus:"):
         content = {"nucleus": sorted(array("i", b64decode(content["meta_info"]["top_p_token_ids"])))}
     return {"status": reply.status_code, "body": content}
