@@ -301,5 +301,5 @@ def test_what_cannot_work_is_rejected_at_once(dense):
 @pytest.mark.only("slime-v0.3.1", "miles")
 @pytest.mark.parametrize("interval", [0, 2])
 def test_a_run_that_skips_weight_updates_is_rejected(dense, interval):
-    with pytest.raises(ConfigError, match="it needs --update-weights-interval 1"):
+    with pytest.raises(ConfigError, match="--update-weights-interval .*1$"):
         parsed(dense, f"{AHEAD} --update-weights-interval {interval}")

@@ -44,6 +44,7 @@ def layouts(colocate=False):
             num_trainer_cells=training * NODE // cell_gpus, actor_num_nodes=training, actor_num_gpus_per_node=NODE,
             rollout_num_gpus=generating * NODE, rollout_num_gpus_per_engine=engine_gpus, num_gpus_per_node=NODE,
             colocate=colocate, debug_train_only=False, rollout_external=False, sglang_dp_size=1,
+            prefill_num_servers=None, eval_num_gpus=0,
         )  # fmt: skip
 
 

@@ -8,7 +8,6 @@ from scripts import alone
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks import miles
 from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 
@@ -71,4 +70,4 @@ def without_its_monitor(job):
 
 
 def test_a_miles_without_a_patched_name_is_rejected(dense):
-    assert f"is not the tested commit {miles.TESTED}" in alone(without_its_monitor, dense)
+    assert "_check_engine_health" in alone(without_its_monitor, dense)

@@ -193,8 +193,9 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
     found = directory / "submitted"
     os.environ |= {name: str(directory) for name in ("HOME", "OUTPUT_DIR", "MILES_LOG_DIR")}
     os.environ |= {"BASH_ENV": str(HERE / "scripts.sh"), "SUBMITTED": str(found), "CHECKOUT": str(checkout)}
-    # Some Python launch scripts kill processes by name. A PATH that contains only bash prevents that.
+    # Some Python launch scripts kill processes by name. A PATH that contains only these prevents that.
     (directory / "bash").symlink_to("/bin/bash")
+    (directory / "ray").symlink_to("/bin/true")  # slime v0.4.0 asks for its status without a shell.
     os.environ["PATH"] = str(directory)
     os.environ |= {"HOST_PYTHON": sys.executable, "BASE_DIR": "/root", "BASE_FOLDER": "/root", "NUM_GPUS": "8"}
     os.environ |= {
