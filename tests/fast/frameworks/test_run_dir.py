@@ -21,7 +21,7 @@ from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
-from trainer_hooks.frameworks.launcher import defaults, run_dir
+from trainer_hooks.frameworks.launcher import command_line, defaults
 from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.launcher.run_dir import (
     Command,
@@ -139,12 +139,14 @@ def test_a_save_from_the_custom_config_is_refused():
         ("--megatron-config-path", {"megatron": [{"role": "actor", "overrides": {"lr": 1}}]}),
     ],
 )
-def test_a_file_of_the_script_does_not_replace_an_option_before_its_name(expand, monkeypatch, flag, content):
+def test_a_file_of_the_script_does_not_replace_an_option_of_the_user(expand, monkeypatch, flag, content):
     Path("file.yaml").write_text(yaml.safe_dump(content))
     expand(f"{flag} file.yaml --lr 2")
-    monkeypatch.setattr(run_dir, "typed_words", ["--lr", "2"])
     with pytest.raises(ConfigError, match="--lr 2 would be replaced by `lr` in file.yaml"):
         expand(f"{flag} file.yaml", diff="--run-dir run --lr 2")
+    monkeypatch.setattr(command_line, "typed_words", ["--lr", "3"])
+    with pytest.raises(ConfigError, match="--lr 3 would be replaced by `lr` in file.yaml"):
+        expand(f"{flag} file.yaml --lr 3")
 
 
 def test_only_the_options_beside_the_run_dir_are_the_users(expand):

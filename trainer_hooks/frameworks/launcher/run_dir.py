@@ -29,7 +29,7 @@ from trainer_hooks.frameworks.checkpoints.branches import checkpoints_in
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, tracked, tracker_of
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
-from trainer_hooks.frameworks.launcher.command_line import options_in, typed_words, users_options
+from trainer_hooks.frameworks.launcher.command_line import Option, options_in, typed_words, users_options
 from trainer_hooks.frameworks.launcher.override_files import OverrideFile, read_yaml
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
@@ -74,9 +74,9 @@ def expand_command_line() -> Command:
         return _expanded[tuple(sys.argv)]
     given, _ = _read(sys.argv[1:], f"{_REPLACED} {_READ}")
     users = users_options()
-    _check_files(given)
     if _is_scripts_load(given):
         users.pop("--load", None)
+    _check_files(given, users)
     try:
         source = run_point(vars(given)["from"][-1]) if vars(given)["from"] else None
     except argparse.ArgumentTypeError as error:
@@ -110,16 +110,16 @@ def _needed_load(given: argparse.Namespace, users: dict[str, list[str]]) -> str:
     return load if ("--load" in users or given.load[1:] or has_other_files) and not _is_among(load, saves) else ""
 
 
-def _check_files(given: argparse.Namespace) -> None:
-    """Raise ConfigError if one of the script's files would replace an option that stands before the script's name."""
+def _check_files(given: argparse.Namespace, users: dict[str, list[str]]) -> None:
+    """Raise ConfigError if one of the script's files would replace one of the `users` options."""
     files = {path: read_yaml(path) or {} for path in filter(os.path.isfile, given.custom_config_path[-1:])}
     for path in filter(os.path.isfile, given.megatron_config_path[-1:]):
         files[path] = {*dict(OverrideFile(path).overrides).get("actor", ())} - {"load", "save"}
     raise_if(
-        f"{option} would be replaced by `{name}` in {path}. Change it in that file, or remove it there"
-        for option in options_in(typed_words)
+        f"{Option(flag, values)} would be replaced by `{name}` in {path}. Change it in that file, or remove it there"
+        for flag, values in users.items()
         for path, names in files.items()
-        if (name := option.flag.removeprefix("--").replace("-", "_")) in names
+        if (name := flag.removeprefix("--").replace("-", "_")) in names
     )
 
 
