@@ -18,6 +18,7 @@ from trial_runs import with_transformer_engine
 from worker_ranks import after_one_step
 from worlds import Harness, World, answers, call, without_failures
 
+from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.experts import replace_by_experts
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
@@ -38,6 +39,9 @@ LAYOUTS = {
     "pp": (2, "--pipeline-model-parallel-size 2"),
     "ep": (2, "--expert-model-parallel-size 2"),
 }
+LAYOUTS["tp, whole experts"] = 2, f"{LAYOUTS['tp'][1]} --expert-tensor-parallel-size 1"
+LAYOUTS["tp and ep"] = 2, f"{LAYOUTS['tp, whole experts'][1]} {LAYOUTS['ep'][1]}"  # As in the example scripts.
+HAS_OLD_MEGATRON = RELEASE in ("slime-v0.3.1", "miles-v0.1.0")
 
 
 def shards_of(model):
@@ -105,8 +109,6 @@ def gradient(tmp_path_factory):
         more = f"{ONE_STEP} --micro-batch-size 4 {of_family} {of_layout}" + " --advantage-estimator ppo" * (
             role == "critic"
         )
-        if RELEASE == "slime-v0.3.1":  # It cannot load slices of experts from a Hugging Face folder.
-            more += " --expert-tensor-parallel-size 1"
         options = functools.partial(with_transformer_engine, gpus=ranks)
         if IS_MILES_0_2:
             words, log = options(job_of(family), *more.split(), "--no-offload-train"), job_of(family) / "ranks.log"
@@ -139,7 +141,12 @@ def largest_error(shards, right_shards):
 def cases():
     for family in FAMILIES:
         for role in ("actor", "critic"):
-            for layout in ("packed", "tp", "cp", "pp", *["ep"] * ("moe" in family or "next" in family)):
+            layouts = ["packed", "tp", "cp", "pp"]
+            if "moe" in family or "next" in family:
+                layouts += ["ep", "tp and ep", *["tp, whole experts"] * (not HAS_OLD_MEGATRON)]
+                if (RELEASE, role) == ("slime-v0.3.1", "actor"):  # It cannot load slices of Hugging Face's experts.
+                    layouts.remove("tp")
+            for layout in layouts:
                 is_quick = (family, role, layout) in (("qwen3", "critic", "tp"), ("qwen3_5", "actor", "cp"))
                 yield pytest.param(family, role, layout, marks=[] if is_quick else [pytest.mark.slow])
     yield pytest.param("qwen3_5", "actor", "cp4", marks=pytest.mark.slow)
@@ -156,3 +163,11 @@ def test_a_layout_gives_the_gradient_of_one_rank(gradient, family, role, layout)
 def test_this_finds_the_lost_gradient_of_linear_attention(gradient):
     uncorrected = gradient("qwen3_5", "actor", "cp", prepare=lambda args: None)
     assert largest_error(uncorrected, gradient("qwen3_5", "actor", "one rank"))[0] > 0.1
+
+
+@pytest.mark.only("slime-v0.3.1", "miles-v0.1.0")
+def test_whole_experts_without_ep_are_refused_because_their_gradient_is_wrong(gradient):
+    uncorrected = gradient("qwen3_moe", "actor", "tp, whole experts", prepare=lambda args: None)
+    assert largest_error(uncorrected, gradient("qwen3_moe", "actor", "one rank"))[0] > 0.1
+    with pytest.raises(ConfigError, match="does not sum the experts' gradients.*raise --expert-model-parallel-size"):
+        gradient("qwen3_moe", "actor", "tp, whole experts")

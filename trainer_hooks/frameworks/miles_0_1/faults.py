@@ -11,7 +11,12 @@ from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
 from trainer_hooks.frameworks.miles_0_1.targets import ManagerTargets
 from trainer_hooks.frameworks.miles_0_2.faults import VALUE_BIAS
-from trainer_hooks.frameworks.options.inherited_faults import Fault, grades_without_box, weights_without_tis
+from trainer_hooks.frameworks.options.inherited_faults import (
+    Fault,
+    experts_without_ep,
+    grades_without_box,
+    weights_without_tis,
+)
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 _UPGRADE = "use Miles v0.2.1"
@@ -80,6 +85,7 @@ FAULTS = (
     weights_without_tis("miles/backends/training_utils/loss_hub/corrections.py", "or use a function of your own"),
     grades_without_box("miles/rollout/rm_hub/__init__.py", f"leave out the prefix boxed_, or {_UPGRADE}"),
     VALUE_BIAS,
+    experts_without_ep(_UPGRADE),
     Fault(
         options="--use-rollout-logprobs",
         effect="the difference between the trainer's and the rollout's logprobs is logged as 0",

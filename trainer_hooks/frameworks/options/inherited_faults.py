@@ -97,3 +97,23 @@ def grades_without_box(file: str, remedy: str) -> Fault:
         has='"boxed_"):\n        response = ',
         remedy=remedy,
     )
+
+
+def experts_without_ep(remedy: str) -> Fault:
+    """Return the fault of the Megatron in both frameworks' older images, which reduces such experts like dense weights."""
+
+    def applies(args: Namespace) -> bool:
+        options = view(args)
+        has_own_tp = options.expert_tensor_parallel_size not in (None, options.tensor_model_parallel_size)
+        trains_experts = options["num_experts"] and not options.lora_rank
+        return bool(has_own_tp and options.expert_model_parallel_size == 1 and trains_experts)
+
+    return Fault(
+        options="--expert-model-parallel-size 1 with an --expert-tensor-parallel-size other than the TP size",
+        effect="Megatron does not sum the experts' gradients over the TP ranks",
+        upstream="megatron-core 0.19.2 has the correction",
+        applies=applies,
+        file="megatron/core/tensor_parallel/layers.py",
+        has="not (self.is_expert and self.expert_parallel)",
+        remedy=f"raise --expert-model-parallel-size, or {remedy}",
+    )

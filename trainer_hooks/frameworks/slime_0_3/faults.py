@@ -7,7 +7,7 @@ from typing import Any
 
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.inherited_faults import Fault
+from trainer_hooks.frameworks.options.inherited_faults import Fault, experts_without_ep
 from trainer_hooks.frameworks.slime_0_4 import faults as newer
 
 _UPGRADE = "use slime v0.4.0"
@@ -36,6 +36,7 @@ def sum_gathered_gradients(args: Namespace) -> None:
 
 FAULTS = (
     *newer.FAULTS,
+    experts_without_ep(_UPGRADE),
     Fault(
         options="--context-parallel-size with Qwen3.5 or Qwen3-Next",
         effect="the gradient that a linear-attention layer passes to another rank's tokens is lost",
