@@ -335,7 +335,7 @@ def test_without_the_option_the_trainer_has_the_logprobs_of_transformers(tmp_pat
     options += f" --make-vocab-size-divisible-by 2 --use-kl-loss --ref-load {job}/hf"
     command = local_layers if layers == "local" else with_transformer_engine
     for launcher in (False, True):
-        with Harness(job, *options.split(), options=command) as host:
+        with Harness(job, *options.split(), options=command, add=add_launcher_arguments) as host:
             if launcher:
                 use_rope_scaling(installed(), host.args)
             host.start(actor=Recording)
@@ -464,8 +464,9 @@ def test_what_is_not_covered_is_rejected_by_name(experts):
     vars(args).update(expert_tensor_parallel_size=2, tensor_model_parallel_size=16)
     with pytest.raises(ConfigError) as error:
         exact_arguments(args)
-    names = "--allgather-cp --fp8 --lora-rank --use-rollout-routing-replay --expert-tensor-parallel-size 16"
-    assert len(error.value.problems) == 6 and all(name in str(error.value) for name in names.split())
+    names = ["--allgather-cp", "--fp8", "--use-rollout-routing-replay", "--expert-tensor-parallel-size", "16"]
+    names += ["--lora-rank"] * (installed().adapter.package == "miles")  # slime has no LoRA.
+    assert len(error.value.problems) == len(names) and all(name in str(error.value) for name in names)
 
 
 @pytest.mark.parametrize("settings", [{"spec": None}, {"megatron_to_hf_mode": "bridge"}])

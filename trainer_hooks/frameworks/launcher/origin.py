@@ -73,7 +73,7 @@ def check_origin(args: Namespace, start: Start, command: Command) -> None:
     if Settings(args).branch:
         return _check_branch(args, start, str(command.source))
     options = view(actor)
-    is_in_place = is_same_directory(options.load, options.save)
+    is_in_place = is_same_directory(options.load, options.save) and holds_checkpoints(options.load)
     is_loaded = is_same_directory(options.load, command.load) and os.path.isdir(options.load)
     if command.load and not (is_loaded or is_in_place):
         hint = f"To begin with a run's checkpoint, pass --from RUN[:N] with {RUN_DIR}"
