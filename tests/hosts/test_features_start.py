@@ -51,3 +51,10 @@ def test_a_feature_starts(launch, name):
 def test_what_is_unsupported_gets_one_line(launch):
     error = launch(f"{ENGINE} --prefill-num-servers 1").error
     assert "prefill-decode disaggregation is not supported" in error and "\n" not in error
+
+
+@pytest.mark.only("miles")
+def test_the_engine_starts_beside_an_fsdp_trainer(dense):
+    line = f"""--train-backend fsdp --hf-checkpoint {dense}/hf --prompt-data prompts.jsonl --num-rollout 1 --colocate
+        --rollout-batch-size 2 --n-samples-per-prompt 2 --global-batch-size 4 {ENGINE}"""
+    assert alone(start, line.split()).error == ""

@@ -93,9 +93,9 @@ def test_no_stand_in_for_a_framework_function_drops_unknown_arguments():
 def test_no_option_is_read_with_an_unchecked_default():
     reads = [call for call in calls("getattr") if len(call.args) == 3 and ast.unparse(call.args[0]).endswith("args")]
     assert [ast.unparse(call) for call in reads + calls("args).get")] == [
-        # Miles v0.2.1's `absent_option` is a part of the view, and so cannot use it.
-        "vars(args).get('backend')",
+        # Miles' `absent_option` is a part of the view, and so cannot use it.
         "vars(args).get('train_backend', 'megatron')",
+        "vars(args).get('backend')",
     ]
 
 

@@ -11,6 +11,7 @@ from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
 from trainer_hooks.frameworks.miles_0_1.targets import ManagerTargets
 from trainer_hooks.frameworks.miles_0_2.faults import VALUE_BIAS
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.inherited_faults import (
     Fault,
     experts_without_ep,
@@ -66,14 +67,17 @@ def freeze_router_biases(args: Namespace) -> None:
 
 
 def _resumes_without_cells(args: Namespace) -> bool:
-    return args.num_trainer_cells is None and not args.finetune and tracked(args.load) is not None
+    is_megatron_alone = args.train_backend == "megatron" and args.num_trainer_cells is None
+    return is_megatron_alone and not args.finetune and tracked(args.load) is not None
 
 
 def _advances_schedule_twice(args: Namespace) -> bool:
+    if not (_resumes_without_cells(args) and tracked(args.load)):
+        return False
     warms_up = args.lr_warmup_iters or args.lr_warmup_fraction
     varies = warms_up or {args.lr_decay_style, args.weight_decay_incr_style} != {"constant"}
     is_restored = not (args.no_load_optim or args.use_checkpoint_opt_param_scheduler)
-    return bool(_resumes_without_cells(args) and tracked(args.load) and varies and is_restored)
+    return bool(varies and is_restored)
 
 
 def _replays_batched_rows(args: Namespace) -> bool:
@@ -109,7 +113,7 @@ FAULTS = (
         effect="the trainer's indexer gets queries without their RMSNorm, so it chooses other keys than the servers",
         upstream="radixark/miles#3715",
         applies=lambda args: (
-            "miles_plugins.models.glm5.glm5" in (args.spec or ()) and not args.use_rollout_indexer_replay
+            "miles_plugins.models.glm5.glm5" in (view(args).spec or ()) and not args.use_rollout_indexer_replay
         ),
         file="miles_plugins/models/glm5/glm5.py",
         lacks="rms_norm(q_compressed",

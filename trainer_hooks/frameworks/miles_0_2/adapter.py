@@ -48,6 +48,11 @@ class MilesAdapter(Adapter):
     has_critic_options = True
     against_low_memory_default = f"in Miles, they have not run on a GPU and need {LOW_MEMORY}"
 
+    def absent_option(self, args: object, name: str) -> object:
+        """A run with another training backend, such as FSDP, has none of Megatron's options."""
+        is_megatron = vars(args).get("train_backend", "megatron") == "megatron"
+        return super().absent_option(args, name) if is_megatron else None
+
     def role_options(self, args: Namespace, role: str) -> Namespace:
         if role == "critic":
             return Namespace(**vars(args) | {"load": args.critic_load, "save": args.critic_save})
@@ -116,8 +121,7 @@ class _WorkerAdapter(MilesAdapter):
         for options in (vars(args).get("backend"), hooks and hooks.rank_options):
             if options is not None and hasattr(options, name):
                 return getattr(options, name)
-        is_megatron = vars(args).get("train_backend", "megatron") == "megatron"
-        return super().absent_option(args, name) if is_megatron else None
+        return super().absent_option(args, name)
 
     def submit(self, options: str) -> None:
         @WorkerTargets.execute_train.wrapper()
