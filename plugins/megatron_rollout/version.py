@@ -10,7 +10,7 @@ import subprocess
 import time
 from pathlib import Path
 
-RELEASE = "0.7.0"
+RELEASE = "0.8.0"
 _FORMAT = "%ct %H %D"
 #: `git archive` replaces this text; see .gitattributes.
 _ARCHIVED = "$Format:%ct %H %D$"
