@@ -71,6 +71,44 @@ def test_a_cell_that_crashes_late_in_every_step_moves_to_a_spare():
     assert result["deaths"] == {"exit": 6}
 
 
+def deaths_before_the_move(*faults, spares):
+    """Return how often a cell has crashed before its only move, and the cause of its last death."""
+    events = []
+    assert_outlives(play(0, user_plan(*faults, hours=8, cells=2, spares=spares, **TIMES), events.append))
+    (move,) = (event for event in events if event.get("outcome") == "abandoned")
+    causes = [event["cause"] for event in events if event.kind == "cell_dead" and event.seq < move.seq]
+    return causes.count("exit"), causes[-1]
+
+
+def crashes_with_an_outage(*, at, duration_s):
+    """One cell crashes in every other rollout, and the storage is down when its crash number `at` happens."""
+    crashes = [fault("kill", 2 * number, phase="generate", delay_s=MINUTE, duration_s=0.0) for number in range(1, 8)]
+    return *crashes, fault("outage", 2 * at, phase="generate", duration_s=duration_s)
+
+
+def test_a_storage_outage_moves_no_cell_and_its_next_crash_does():
+    """After the third crash, the failed starts use up the restarts."""
+    faults = fault("steps_crash_late", 0), fault("outage", 2, duration_s=15 * MINUTE)
+    assert deaths_before_the_move(*faults, spares=2) == (4, "exit")
+
+
+def test_a_storage_outage_does_not_forgive_the_crash_before_it():
+    assert deaths_before_the_move(*crashes_with_an_outage(at=3, duration_s=10 * MINUTE), spares=2) == (6, "exit")
+
+
+def test_a_cell_that_waits_for_a_spare_takes_it_during_a_storage_outage(monkeypatch):
+    inject = UserWorld._inject
+
+    def inject_and_add_a_node(world, fault):
+        inject(world, fault)
+        if fault.kind == "outage":
+            world.kernel.later(10 * MINUTE, world.cluster.add_node)
+
+    monkeypatch.setattr(UserWorld, "_inject", inject_and_add_a_node)
+    faults = crashes_with_an_outage(at=6, duration_s=15 * MINUTE)
+    assert deaths_before_the_move(*faults, spares=0) == (6, "never_started")
+
+
 def test_a_run_that_ends_beside_free_spares_ends_needlessly(monkeypatch):
     note_failure = RecoveryDeadline.note_failure
     monkeypatch.setattr(RecoveryDeadline, "note_failure", lambda self, cause, has_death: note_failure(self, cause))

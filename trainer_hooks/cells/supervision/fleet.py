@@ -289,7 +289,9 @@ class Fleet:
             self.restarts[cell.index] = RestartBudget(self._policy, place)
         hangs = cell.timed_out or (cell.cause is not None and cell.cause.kind in (DeathKind.HANG, *OF_LINKS))
         stalled = hangs or (not cell.ready_at and cell.cost_s >= self._policy.stall_s)
-        return self.restarts[cell.index].note_failure(self._step(), cost_s=cell.cost_s, stalled=stalled)
+        budget = self.restarts[cell.index]
+        cell.suspect |= budget.wants_other_gpus  # A retry that fails for another cause does not clear its GPUs.
+        return budget.note_failure(self._step(), cost_s=cell.cost_s, stalled=stalled, suspect=cell.suspect)
 
     def _charge(self, cell: Cell, seconds: float) -> None:
         """Add `seconds` to the time that other cells have waited for this one, which can go on after its death."""

@@ -51,6 +51,8 @@ class RestartBudget:
         failures: How often it was restarted since its last useful work.
         retries: How often it ran out of restarts since its last useful work.
         stalls: How many of its failures since then were hangs, timeouts or broken connections.
+        suspect_failures: How many of `failures` its GPUs may have caused.
+        wants_other_gpus: Whether such a failure has left it out of restarts since its last useful work.
     """
 
     policy: RestartPolicy = RestartPolicy()  # noqa: RUF009
@@ -59,18 +61,21 @@ class RestartBudget:
     failures: int = 0
     retries: int = 0
     stalls: int = 0
+    suspect_failures: int = 0
+    wants_other_gpus: bool = False
 
     @property
     def has_failed(self) -> bool:
         """Whether the cell has failed since its last useful work, or has no restart left."""
         return bool(self.failures or self.retries) or len(self.at_steps) >= self.policy.max_restarts
 
-    def note_failure(self, step: int, *, cost_s: float, stalled: bool) -> tuple[bool, float]:
+    def note_failure(self, step: int, *, cost_s: float, stalled: bool, suspect: bool = True) -> tuple[bool, float]:
         """Record a failure, and return (whether the cell is out of restarts, the seconds until its next start).
 
         Args:
             cost_s: How long the other cells waited for this one in vain. It delays the next retry only if the cell has
                 done no useful work since its previous failure.
+            suspect: Whether its GPUs may have caused the failure.
         """
         policy = self.policy
         cost_s = cost_s if self.failures or self.retries else 0.0
@@ -79,18 +84,23 @@ class RestartBudget:
         if len(self.at_steps) < policy.max_restarts and self.stalls < MAX_STALLS:
             self.at_steps.append(step)
             self.failures += 1
+            self.suspect_failures += suspect
             return False, policy.delay_s(self.failures - 1)
         self.retries += 1
+        self.wants_other_gpus |= suspect
         return True, max(policy.retry_s, cost_s / policy.lost_share) if policy.max_restarts else math.inf
 
     def note_useful_work(self, step: int) -> None:
         """Reset the backoff, because the cell has done useful work.
 
         A cell that was out of restarts also gets back the restarts that it spent in a row, as it does during an outage.
+        If that outage evidently lay elsewhere, as in the storage, the failures that its GPUs may have caused still count.
         """
-        kept = self.at_steps[: max(0, len(self.at_steps) - self.failures)] if self.retries else self.at_steps
+        returned = self.failures if self.wants_other_gpus else self.failures - self.suspect_failures
+        kept = self.at_steps[: max(0, len(self.at_steps) - returned)] if self.retries else self.at_steps
         self.at_steps = [restart_step for restart_step in kept if restart_step > step - self.policy.window_steps]
-        self.failures = self.retries = self.stalls = 0
+        self.suspect_failures = self.failures = self.retries = self.stalls = 0
+        self.wants_other_gpus = False
 
 
 class StartLimit:

@@ -11,7 +11,7 @@ from ray.exceptions import ActorDiedError, RayTaskError
 
 from simulation import cluster, kernel
 from simulation.links import Meeting
-from simulation.storage import TRACKER, InjectedError
+from simulation.storage import TRACKER, UNREADABLE_MODEL, InjectedError
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.frameworks.actor_start import RayWithThreads
@@ -145,7 +145,7 @@ class Rank(CellRank):
         if self._gpu_fault == "cuda_error":
             raise RuntimeError(_ECC if self.world.plan.proves_gpu_faults else _BUSY)
         if world.storage.has("outage") or world.storage.has("absent"):
-            raise InjectedError(errno.EIO, "the model directory cannot be read")
+            raise InjectedError(errno.EIO, UNREADABLE_MODEL)
         world.rules.check_gpu_is_free(self.worker)
         neighbors = self.worker.node.workers.values()
         if any(one.dead and one.gpu == self.worker.gpu and one.stuck_until > kernel.now() for one in neighbors):

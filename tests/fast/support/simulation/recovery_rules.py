@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from simulation import kernel
 from simulation.plan import FOLLOWING, SHARED
+from simulation.storage import UNREADABLE_MODEL
 from trainer_hooks.events.ledger import Ledger
 
 #: After a fault, the run is at full size within this time or two rollouts. After a failed attempt to replace a cell,
@@ -30,6 +31,8 @@ class _Stay:
     failures: int = 0
     #: Its failures since its last useful work.
     in_a_row: int = 0
+    #: Its starts that have failed because no node could read the model. They say nothing about these GPUs.
+    in_outages: int = 0
 
 
 class RecoveryRules:
@@ -98,7 +101,7 @@ class RecoveryRules:
         self._started_at[owner] = kernel.now()
         if not stays or stays[-1].places != places:
             stays.append(_Stay(places))
-        elif self.plan.watched_s and stays[-1].failures > self.plan.options["max_cell_restarts"]:
+        elif self.plan.watched_s and stays[-1].failures - stays[-1].in_outages > self.plan.options["max_cell_restarts"]:
             self._violate_if(self._could_leave(owner), f"{owner} restarts on a failing node, although a spare is free")
         held = {place for stay in stays for place in stay.places}
         self._violate_if(self.plan.cause and len(held) > 3 * len(places), f"{owner} takes more than two extra places")
@@ -112,10 +115,11 @@ class RecoveryRules:
         is_alone = owner[0] == "rollout" and plan.options["colocate"] and plan.servers == 1
         return is_free and not is_alone and len(self._stays[owner]) < 3 and any(node.has(*node.faults) for node in own)
 
-    def note_failure(self, owner):
+    def note_failure(self, owner, in_outage=False):
         for stay in self._stays[owner][-1:]:
             stay.failures += 1
             stay.in_a_row += 1
+            stay.in_outages += in_outage
         if self.plan.options["colocate"] and self._stays[owner] and self._stays[owner][-1].in_a_row > 1:
             attempt_s = kernel.now() - self._started_at[owner]
             # The start timeout is still growing towards what starts now take, so the next attempt follows this one.
@@ -131,7 +135,7 @@ class RecoveryRules:
         if event.kind in ("cell_dead", "cell_given_up") and event["side"] == "trainer":
             self._down_since.setdefault(event["cell"], kernel.now())
         if event.kind == "cell_dead" and event["side"] == "trainer":
-            self.note_failure(owner)
+            self.note_failure(owner, in_outage=UNREADABLE_MODEL in event["detail"])
             self.errors_in_batch[event["cell"]] += event["cause"] in ("exception", "non_finite_gradients")
         elif event.kind == "place" and event["side"] == "rollout" and event["outcome"] == "failed":
             self._failed_servers.add(event["cell"])

@@ -8,6 +8,8 @@ from pathlib import Path
 from simulation import kernel
 
 TRACKER = "latest_checkpointed_iteration.txt"
+#: What a start raises while no node can reach the storage.
+UNREADABLE_MODEL = "the model directory cannot be read"
 #: The faults in which a write waits. With the last, only the workers' mounts hang, and the driver can write.
 _STALLS = "stalled", "absent", "mounts_stalled"
 
