@@ -217,6 +217,8 @@ def problems_in_cells(**others) -> list[str]:
             dict(colocate=True, rollout_num_gpus_per_engine=8),
             "--rollout-num-gpus-per-engine 8: with --colocate an engine",
         ),
+        (dict(num_trainer_cells=1, tensor_model_parallel_size=32), "^the parallel sizes do not fit: 16 GPUs .* of 32"),
+        (dict(num_trainer_cells=1, colocate=True, rollout_num_gpus_per_engine=32), "the 16 GPUs of the trainer$"),
         (dict(release_train=True), "--release-train: trainer cells keep their processes"),
         (dict(update_weight_mode="delta"), "--update-weight-mode delta: .* use full"),
         (dict(rollout_data_transport="nixl"), "--rollout-data-transport nixl: .* use object-store"),
@@ -353,6 +355,17 @@ def test_incompatible_framework_is_reported(fake_host, monkeypatch):
     install(make_host())
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
     with pytest.raises(ConfigError, match="this fake differs from fake v1: .*fake_host.Manager does not exist"):
+        fake_host.parse_args()
+
+
+def test_another_packages_import_error_is_not_blamed_on_the_framework(fake_host, monkeypatch):
+    def parse_args(*_, **__):
+        raise ImportError("cannot import name 'Context' from 'sglang' (/envs/fake/sglang.py)", name="sglang")
+
+    monkeypatch.setattr(fake_host, "parse_args", parse_args)
+    install(make_host())
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
+    with pytest.raises(ImportError, match="from 'sglang'"):
         fake_host.parse_args()
 
 

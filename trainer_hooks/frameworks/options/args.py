@@ -126,19 +126,18 @@ def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
     for role in roles(args):
         gpus = getattr(args, f"{role}_num_nodes") * getattr(args, f"{role}_num_gpus_per_node")
         if gpus % cells or (gpus // cells) % ranks:
+            given = f"{gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node)"
+            size = f"a multiple of {ranks} ranks (TP x PP x CP, EP x ETP x PP)"
             problems.append(
-                f"--num-trainer-cells {cells}: {gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node) "
-                f"do not make {cells} cells of a multiple of {ranks} ranks (TP x PP x CP, EP x ETP x PP)"
+                f"{CELLS} {cells}: {given} do not make {cells} cells of {size}"
+                if cells > 1  # A single cell may come from --run-dir.
+                else f"the parallel sizes do not fit: {given} are not {size}"
             )
-    engine = view(args).rollout_num_gpus_per_engine or 1
-    if (
-        view(args).colocate
-        and not problems
-        and view(args).actor_num_nodes * view(args).actor_num_gpus_per_node // cells % engine
-    ):
-        problems.append(
-            f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine must lie within one trainer cell"
-        )
+    options = view(args)
+    engine, gpus = options.rollout_num_gpus_per_engine or 1, options.actor_num_nodes * options.actor_num_gpus_per_node
+    if options.colocate and not problems and gpus // cells % engine:
+        whole = f"the {gpus // cells} GPUs of {'one trainer cell' if cells > 1 else 'the trainer'}"
+        problems.append(f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine's size must divide {whole}")
     of_roles = (problem for options in options_by_role(args).values() for problem in rule_problems(options, CELLS))
     return problems + list(dict.fromkeys(of_roles))
 
