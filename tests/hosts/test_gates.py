@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from framework_modules import framework_module
 from installed_framework import start
-from known_steps import FUNCTIONS
+from known_steps import FUNCTIONS, is_shipped
 from scripts import alone, import_from
 
 from tests.chaos.testbed.job import options
@@ -37,11 +37,7 @@ def launch(dense, tmp_path):
     return lambda line: alone(in_checkout, start, options(dense, *line.split(), *output, gpus=2))
 
 
-def is_shipped(function):
-    return (CHECKOUT / f"{function.rpartition('.')[0].replace('.', '/')}.py").exists()
-
-
-@pytest.mark.parametrize("function", filter(is_shipped, FUNCTIONS[FRAMEWORK].split()))
+@pytest.mark.parametrize("function", [one for one in FUNCTIONS[FRAMEWORK].split() if is_shipped(CHECKOUT, one)])
 def test_the_listed_functions_are_those_of_the_tested_release(function):
     assert alone(in_checkout, is_known, function)
 

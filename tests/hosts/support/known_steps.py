@@ -30,6 +30,7 @@ PASSES = [
 LOSSES = ["backends.megatron_utils.loss", "backends.training_utils.loss", "backends.training_utils.loss.objective"]
 #: The specs and trainer functions that we have read. Each uses only the TP and CP groups, keeps no state between steps, and
 #: leaves the logits alone. No spec attaches a loss. The mismatch helper can normalize its weights, but within a micro-batch.
+#: Miles' spec of Qwen3.8-Flash-Next is left out, because it passes a queue of batches from one forward pass to another.
 FUNCTIONS = {
     "slime": """
         slime_plugins.models.glm4.get_glm_spec
@@ -46,10 +47,15 @@ FUNCTIONS = {
         miles_plugins.models.deepseek_v4.deepseek_v4.get_dsv4_spec
         miles_plugins.models.glm4.get_glm_spec
         miles_plugins.models.glm5.glm5.get_glm5_spec
+        miles_plugins.models.glm5_next.glm5_next.get_glm5_next_spec
         miles_plugins.models.inkling.model.get_inkling_spec
         miles_plugins.models.inkling.model.inkling_mm_model_provider
         miles_plugins.models.inkling.model.inkling_model_provider
+        miles_plugins.models.kimi_k3.get_kimi_k3_spec
+        miles_plugins.models.kimi_k31.get_kimi_k31_spec
+        miles_plugins.models.minimax_m3.minimax_m3.get_minimax_m3_spec
         miles_plugins.models.qwen3_5.get_qwen3_5_spec
+        miles_plugins.models.qwen3_5.qwen3_5_mm_model_provider
         miles_plugins.models.qwen3_next.get_qwen3_next_spec
         examples.experimental.DrGRPO.custom_reducer.get_pg_loss_reducer
         examples.infra_features.train_infer_mismatch_helper.mis.compute_mis_weights_fsdp
@@ -81,10 +87,16 @@ def step_of(package: Path) -> dict[str, str]:
     return {file: digest(source, file) for file in files}
 
 
+def is_shipped(tree: Path, function: str) -> bool:
+    """Return whether the tree has a module that names this function."""
+    module, _, name = function.rpartition(".")
+    file = Source(tree / module.partition(".")[0]).file_of(module)
+    return bool(file) and name in file.read_text()
+
+
 def files_of(tree: Path, function: str) -> dict[str, str]:
-    """Return the digests of a function's module and of what it imports from its package, or {} if the tree lacks it."""
-    source, module = Source(tree / function.partition(".")[0]), function.rpartition(".")[0]
-    modules = {module} if source.file_of(module) else set()
+    """Return the digests of a function's module and of what it imports from its package."""
+    source, modules = Source(tree / function.partition(".")[0]), {function.rpartition(".")[0]}
     while added := {name for module in modules for name in imports(source, module)} - modules:
         modules |= added
     files = sorted(str(source.file_of(module).relative_to(source.package)) for module in modules)
@@ -126,7 +138,8 @@ def main() -> None:
         framework = "slime" if (tree / "slime/utils").is_dir() else "miles"
         add_version(steps[framework], "The training step", name, step_of(tree / framework))
         for function in FUNCTIONS[framework].split():
-            if files := files_of(tree, function):
+            if is_shipped(tree, function):
+                files = files_of(tree, function)
                 add_version(functions.setdefault(function, {}), function, name, files)
     if args.write:
         KNOWN_STEPS.write_text(json.dumps(steps, indent=1) + "\n")
