@@ -8,19 +8,20 @@ from types import SimpleNamespace
 import pytest
 import torch
 from framework_modules import framework_module
+from script_models import INT4
 from script_plans import plan_of
-from scripts import INT4, alone, examples, page, submitted
+from script_tables import MISTAKES
+from scripts import alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
-from tests.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.adapter import installed_adapter
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
 
 ROOT = Path(framework_module("utils").__path__[0]).parents[1]
 STARTER = {
     "slime": ["examples/geo3k_vlm_multi_turn/run_geo3k_vlm_multi_turn.py"],
     "miles": [
         "scripts/run_qwen3_4b.py",
-        *["train"] * (installed_adapter("miles").release != "Miles v0.1.0"),
+        *["train", "--hardware", "H100"] * IS_MILES_0_2,
         "--num-nodes",
         "2",
     ],
@@ -49,7 +50,8 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
     monkeypatch.setattr(host, "fake_int4_quant_cuda", SimpleNamespace(fake_int4_quant_cuda=rounded))
     expert, norm = torch.randn(24, 256).bfloat16(), torch.randn(24).bfloat16()
     name = "model.layers.1.mlp.experts.0.up_proj.weight"
-    sent = host.quantize_params_compressed_tensors([(name, expert), ("model.norm.weight", norm)], INT4)
+    packed = [{name.removesuffix(".weight")}] * IS_MILES_0_2  # That release is told which weights the checkpoint packs.
+    sent = host.quantize_params_compressed_tensors([(name, expert), ("model.norm.weight", norm)], INT4, *packed)
     assert [end for end, _ in sent] == [f"{name}_packed", f"{name}_scale", f"{name}_shape", "model.norm.weight"]
     read = dict(dequantize_all(sent))
     numbers, scale, _ = rounded(expert, (1, 128), True)
@@ -71,6 +73,31 @@ def test_every_script_that_one_cell_accepts_gets_a_plan() -> None:
     """The table of scripts says how many cells each allows."""
     plans = {plan.script: plan for plan in examples(ROOT, plan_of)}
     assert sum(bool(plan.rows) for plan in plans.values()) > 40
-    assert [plan for plan in plans.values() if plan.refusal and "--num-trainer-cells cannot" not in plan.refusal] == []
+    assert [plan for plan in plans.values() if plan.refusal and "--run-dir cannot" not in plan.refusal] == []
     assert [plan for plan in plans.values() if plan.error and plan.is_parsed_alone] == []
     assert all(plan.rows["Saves"].startswith("to DIR/checkpoints") for plan in plans.values() if plan.trains)
+
+
+@pytest.mark.slow
+@pytest.mark.only("miles-v0.2.1")
+@pytest.mark.timeout(1800)
+def test_miles_recorded_megatron_scripts_get_a_plan() -> None:
+    plans = {Path(plan.script).name: plan for plan in examples(ROOT, plan_of)}
+    fsdp = [name for name, plan in plans.items() if "--train-backend fsdp" in plan.refusal]
+    others = {name: plan.refusal or plan.error for name, plan in plans.items() if not plan.rows and name not in fsdp}
+    assert others.keys() == {"run_inkling.py", "run_kimi_k3.py"}, others
+    assert "must divide the 4 GPUs of the trainer" in others["run_inkling.py"]  # Its one server has 16.
+    assert "store Adam state" in others["run_kimi_k3.py"]  # Miles cannot save an adapter that SGD trains.
+    assert (len(plans), len(fsdp)) == (89, 5)
+    assert all(plan.rows["Saves"].startswith("to DIR/checkpoints") for plan in plans.values() if plan.trains)
+    unread = {name for name, plan in plans.items() if "has not read" in plan.rows.get("Lean steps", "")}
+    assert unread == {"run_deepseek_v4_1.py", "run_qwen3_8_next.py"}
+
+
+@pytest.mark.only("miles-v0.2.1")
+@pytest.mark.parametrize("script", MISTAKES)
+def test_miles_alone_rejects_the_scripts_that_the_table_corrects(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    flag = MISTAKES[script]
+    monkeypatch.delitem(MISTAKES, script)
+    (plan,) = examples(ROOT, plan_of, [script])
+    assert not plan.is_parsed_alone and (flag in plan.error or "Dynamic batch size is not supported" in plan.error)

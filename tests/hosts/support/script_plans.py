@@ -1,6 +1,8 @@
 """Count what `--run-dir DIR --dry-run` plans for the example scripts of an RL framework, through the stubs of scripts.py.
 
-DIR/bin/python tests/hosts/support/script_plans.py CHECKOUT      (DIR is an environment from make_env.sh)
+DIR/bin/python tests/hosts/support/script_plans.py CHECKOUT [NAME ...]      (DIR is an environment from make_env.sh)
+
+With names, it counts only the scripts whose path contains one.
 """
 
 import contextlib
@@ -73,7 +75,7 @@ def _kind(text):
 
 
 if __name__ == "__main__":
-    plans = list(scripts.examples(Path(sys.argv[1]).resolve(), plan_of))
+    plans = list(scripts.examples(Path(sys.argv[1]).resolve(), plan_of, sys.argv[2:]))
     print(f"{sum(bool(plan.rows) for plan in plans)} of {len(plans)} scripts get a plan.")
     for title in ("Saves", "Recovery saves", "Lean steps", "Low-memory logprobs"):
         for text, count in Counter(_kind(plan.rows[title]) for plan in plans if title in plan.rows).most_common():

@@ -27,6 +27,13 @@ RUN = {
     "Miles": """experimental/multi_agent/ experimental/openenv/ experimental/search-r1/ experimental/tau-bench/
         experimental/verifiers/ geo3k_vlm/multi_turn/ on_policy_distillation/run-qwen3-8B-opd.sh retool_v2/""",
 }
+#: The scripts that Miles v0.2.1 itself rejects, each with the flag that is left out to check the rest.
+MISTAKES = {
+    "examples/infra_features/p2p_weight_transfer/run.py": "--sglang-load-format dummy",  # It is passed as one word.
+    "examples/lora/run-kimi-k25-megatron-lora.sh": "--filter-zero-reward-samples",
+    "scripts/run_gemma_4_26b_a4b.py": "--use-dynamic-batch-size",
+    "scripts/run_gemma_4_31b.py": "--use-dynamic-batch-size",
+}
 
 
 @dataclass(frozen=True)
@@ -130,7 +137,12 @@ and the old-logprob pass ("old") in **{lean[Work.OLD_LOGPROBS]}**, not counting 
 With cells, it omits the samples whose advantage is zero ("zeros") in **{lean[Work.ZEROS]}**.
 Its column also names the options for which it keeps a pass. The next column has the usual reasons for keeping the zeros."""
     if is_recorded:
-        ran = "The options are those that Miles records in its `tests/snapshots`, of the scripts for NVIDIA's GPUs."
+        ran = """\
+The options are those that Miles records in its `tests/snapshots`, of the scripts for NVIDIA's GPUs. Stand-ins replace the
+packages and the SGLang flags that only Miles' image has. Miles itself rejects the following scripts, so each is counted
+without one flag:
+
+""" + "\n".join(f"- `{script}` without `{flag}`" for script, flag in MISTAKES.items())
         skips, omissions = "", ".\nIts column also names the options for which it keeps that pass."
     text = f"""\
 # {framework} example scripts with Megatron rollouts
@@ -228,7 +240,7 @@ def _cells_column(cells):
     if isinstance(cells, int):
         return str(cells)
     reasons = "; ".join(dict.fromkeys(problem.partition(": ")[0] for problem in cells))
-    return "none: " + reasons.replace("--num-trainer-cells 1", "its parallel sizes do not fit its GPUs")
+    return "none: " + reasons.replace("the parallel sizes do not fit", "its parallel sizes do not fit its GPUs")
 
 
 def _exact_column(example):
