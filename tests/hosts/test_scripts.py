@@ -48,6 +48,8 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
         return (groups / scale[..., None]).round().flatten(1), scale, torch.zeros_like(scale)
 
     monkeypatch.setattr(host, "fake_int4_quant_cuda", SimpleNamespace(fake_int4_quant_cuda=rounded))
+    tensor = torch.tensor  # Miles puts the shape on the GPU.
+    monkeypatch.setattr(torch, "tensor", lambda data, dtype=None, device=None: tensor(data, dtype=dtype))
     expert, norm = torch.randn(24, 256).bfloat16(), torch.randn(24).bfloat16()
     name = "model.layers.1.mlp.experts.0.up_proj.weight"
     packed = [{name.removesuffix(".weight")}] * IS_MILES_0_2  # That release is told which weights the checkpoint packs.
