@@ -4,12 +4,13 @@
 
 The scheduler, the step loop, the sampler's preparation, the grammars and the HTTP server are real, around the simulated GPU
 of `bench_host.py`. Kernel launches, draft tokens, images and the scoring of prompts are left out. Times are the CPU time
-of the whole process, so a busy machine matters little.
+of the whole process, so a busy machine matters little, except to `paced_ratio`.
 
 | Figure | Meaning | Target |
 | --- | --- | --- |
 | `step_ms`, `step_ratio` | A decode step, and its ratio to that of plain requests on a second server | 2 (256 requests) |
 | `llguidance_ratio` | The part of `step_ratio` in which llguidance computes masks, without the GIL | |
+| `paced_ratio` | For grammars, the wall time of a step, over the 6 ms that the GPU needs. At 1, the GPU never waits | 1.05 |
 | `start_ms` | Per request, from the call to the first token | |
 | `reply_ms` | One reply, from its last token on | |
 | `decoding_s`, `health_s` | During one call, the longest gap between two steps, and the slowest `/health` | 0.5 |
@@ -66,6 +67,12 @@ def step_ms(server: Server, seconds: float = 0.0) -> float:
     return _mean_ms(server.steps)
 
 
+def _paced_ratio(server: Server) -> float:
+    """Return the mean wall time of a step at the GPU's pace, over the GPU's own time."""
+    step_ms(server, _SHORTEST_STREAM_S)
+    return (server.steps[-1][0] - server.steps[1][0]) / (len(server.steps) - 2) / host.STEP_S
+
+
 def _streamed_step_ms(server: Server) -> float:
     """Return the time of a step at the GPU's pace, over whole rounds of a stream: its pause, and an event per sample.
 
@@ -102,12 +109,13 @@ def time_steps(server: Server, plain: Server, case: Case, count: int, length: in
                 times.append(step_ms(server))
             ratios.append(times[-1] / step_ms(plain))
             mask_shares.append(sum(masks_s) * 1e3 / len(server.steps) / times[-1])
+    paced = {"paced_ratio": median(_paced_ratio(server) for _ in range(_ROUNDS))} if is_constrained else {}
     if len(server.engine._samples) != count:
         raise RuntimeError("some requests ended during the measurement")
     server.set_length(1)
     server.end(reply)
     ratio = median(ratios) if ratios else times[0] / mean([plain_ms, step_ms(plain, _SHORTEST_STREAM_S)])
-    figures = {"step_ms": median(times), "step_ratio": ratio, "start_ms": start_ms}
+    figures = {"step_ms": median(times), "step_ratio": ratio, "start_ms": start_ms} | paced
     if any(mask_shares):
         figures["llguidance_ratio"] = median(mask_shares) * ratio
     return {name: round(value, 2) for name, value in figures.items()}
