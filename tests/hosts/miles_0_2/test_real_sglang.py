@@ -1,0 +1,37 @@
+"""Miles v0.2.1 under the launcher, with real SGLang servers on their own GPUs."""
+
+import pytest
+import sglang_servers
+from experiment import Experiment
+from framework_runs import LIMIT_S, forks, job_processes
+
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.nodes import local_nodes
+
+pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
+STOPPED = 130
+SCRIPT = f"""{" ".join(sglang_servers.OPTIONS)} --rollout-num-gpus 2 --custom-rm-path experiment.reward --num-rollout 200
+    --mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1 --rollout-health-check-interval 1"""
+
+
+def test_a_killed_server_is_replaced_within_the_launch_and_gets_the_weights(tmp_path, monkeypatch):
+    job = make_job(tmp_path / "job")
+    for name, value in (forks().variables | sglang_servers.job_variables()).items():
+        monkeypatch.setenv(name, value)
+    with local_nodes(gpus=3) as nodes:
+        run = Experiment(job, tmp_path, nodes.environment, SCRIPT)
+        with run.launched("", STOPPED):
+            run.until(lambda: run.events("committed"))
+            next(process for process in job_processes() if process.cmdline()[2:3] == ["sglang.launch_server"]).kill()
+            run.until(lambda: run.events("cell_restarted"))
+            (restart,) = run.events("cell_restarted")
+
+            def updates():
+                later = (event for event in run.events("refit") if event.seq > restart.seq)
+                return sum(event["ok"] for event in later if event["rollout_cell"] == restart["cell"])
+
+            run.until(lambda: updates() > 2)
+            run.stop()
+    assert len(run.events("run_started")) == 1
+    run.check_nothing_is_lost(run.events()[-1]["saved"])
+    assert max(run.metrics("train/train_rollout_logprob_abs_diff").values()) < 1e-5
