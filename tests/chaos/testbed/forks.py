@@ -22,6 +22,8 @@ import struct
 import sys
 import threading
 import zlib
+from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import NoReturn, TypedDict
 
 from tests.chaos.testbed.server_faults import SIGNALS
@@ -86,10 +88,28 @@ def hand_over() -> None:
     os._exit(status)
 
 
+@contextlib.contextmanager
+def _ray_unseeded() -> Iterator[None]:
+    """Keep `@ray.remote` on a class from seeding Ray's generator of IDs, which every fork would inherit.
+
+    Two workers would then give one ID to different objects, and a large argument of a call could be another call's.
+    """
+    actor = sys.modules["ray.actor"]
+    kind = actor.ActorClassID
+    vars(actor)["ActorClassID"] = SimpleNamespace(from_random=lambda: kind(os.urandom(kind.size())))
+    try:
+        yield
+    finally:
+        vars(actor)["ActorClassID"] = kind
+
+
 def _serve(modules: list[str]) -> _Request:
     """Run the fork server: import `modules`, and fork for each proxy. Only a fork returns, with its request."""
-    for module in modules:
-        importlib.import_module(module)
+    with contextlib.ExitStack() as imports:
+        for module in modules:
+            importlib.import_module(module)
+            if module == "ray":
+                imports.enter_context(_ray_unseeded())
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
