@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import torch
+from experiment import SYNTHETIC
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, running
 
@@ -22,6 +23,8 @@ INTERRUPTED_LATE = INTERRUPTED.replace("@2", "@5")
 #: The next adapter depends on the optimizer's moments and on the schedule's position.
 LORA = """--megatron-to-hf-mode bridge --lora-dropout 0 --target-modules all-linear --num-rollout 3 --num-trainer-cells 1
     --lr-decay-style linear --lr-decay-iters 12"""
+#: The script of a run with --run-dir, which is stopped in the generation of rollout 3.
+STOPPED_RUN = f"{SYNTHETIC} --debug-train-only --num-rollout 6 --lr-decay-style cosine"
 
 
 def launch(job, directory, name, more=""):

@@ -9,6 +9,10 @@ Copy this file and `stored_framework_runs.py` into a checkout of the release. Ru
     python tests/hosts/support/write_stored_run.py positions tests/hosts/stored/RELEASE-positions-run.tar.xz
     python tests/hosts/support/write_stored_run.py dump tests/hosts/stored/RELEASE-dump.tar.xz
     python tests/hosts/support/write_stored_run.py lora tests/hosts/stored/RELEASE-lora-run.tar.xz
+
+Run this one in the environment of Miles v0.1.0:
+
+    python tests/hosts/support/write_stored_run.py run-dir tests/hosts/stored/RELEASE-miles-run.tar.xz
 """
 
 import shutil
@@ -32,6 +36,7 @@ from stored_framework_runs import (  # noqa: E402  # isort: skip
     LORA,
     PRUNED,
     RECOVERY,
+    STOPPED_RUN,
     WITH_PROMPTS,
     continue_lora,
     launch,
@@ -45,14 +50,31 @@ def write_slime(root):
     return ["a/events.jsonl", "save/iter_0000001", "save/latest_checkpointed_iteration.txt"]
 
 
-def write_interrupted_late(options, root):
-    """Only the latest checkpoint keeps its tensors."""
-    status, output = launch(make_job(root / "job", rollouts=7), root, "a", f"{options} {INTERRUPTED_LATE}")
-    assert status == 1, output[-4000:]
-    for checkpoint in sorted(root.glob("save/iter_*"))[:-1]:
+def keep_only_latest_tensors(saves):
+    for checkpoint in sorted(saves.glob("iter_*"))[:-1]:
         for shard in checkpoint.glob("*.distcp"):
             shard.unlink()
+
+
+def write_interrupted_late(options, root):
+    status, output = launch(make_job(root / "job", rollouts=7), root, "a", f"{options} {INTERRUPTED_LATE}")
+    assert status == 1, output[-4000:]
+    keep_only_latest_tensors(root / "save")
     return ["a/events.jsonl", "save"]
+
+
+def write_run_dir(root):
+    from experiment import Experiment
+
+    from tests.chaos.testbed.nodes import local_nodes
+
+    with local_nodes(gpus=1) as nodes:
+        run = Experiment(make_job(root / "job", rollouts=6), root, nodes.environment, STOPPED_RUN)
+        with run.held_in(3) as wait, run.launched("", status=130):
+            wait()
+            run.stop()
+    keep_only_latest_tensors(run.saves)
+    return ["run"]
 
 
 def write_dump(root):
@@ -80,6 +102,7 @@ def main(kind, archive):
             "pruned": partial(write_interrupted_late, PRUNED),
             "recovery": partial(write_interrupted_late, RECOVERY),
             "positions": partial(write_interrupted_late, WITH_PROMPTS),
+            "run-dir": write_run_dir,
             "dump": write_dump,
             "lora": write_lora,
         }
