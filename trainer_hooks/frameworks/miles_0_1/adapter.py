@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -18,12 +19,15 @@ from trainer_hooks.frameworks.miles_0_1.rules import RULES
 from trainer_hooks.frameworks.miles_0_1.targets import ManagerTargets
 from trainer_hooks.frameworks.miles_0_2.adapter import MilesAdapter
 from trainer_hooks.frameworks.miles_0_2.options import problems_with, read_with
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if, smallest_cell
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.options.zero_advantages import trainer_functions
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.trainer_protocols import Batch
+
+logger = logging.getLogger(__name__)
 
 _FLAG = re.compile(r"--[\w-]+")
 #: Miles' metrics that compare the old logprobs with those of the training pass.
@@ -41,6 +45,7 @@ class _ManagerAdapter(MilesAdapter):
     targets = ManagerTargets
     faults = FAULTS
     saved_mark = "ft_components"
+    tis_module = "miles.backends.training_utils.loss_hub.corrections"
     rules = RULES
     absent_options = {**MilesAdapter.absent_options, **dict.fromkeys(_LATER_OPTIONS.split())}
 
@@ -54,6 +59,17 @@ class _ManagerAdapter(MilesAdapter):
         parser = ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--ft-components", nargs="*", default=[])
         return "--use-fault-tolerance" in words and "train" in parser.parse_known_args(words)[0].ft_components
+
+    def dump_omits_prefill_graphs(self, offloads: bool, is_colocated: bool) -> bool:
+        return is_colocated
+
+    def check_recording(self, args: Namespace, typed_options: Mapping[str, object]) -> None:
+        is_colocated = view(args).colocate or "--colocate" in typed_options
+        if is_colocated and view(args).debug_rollout_only and "--rollout-num-gpus" in typed_options:
+            logger.warning(
+                "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. To record "
+                "the colocated run's load, leave out --rollout-num-gpus."
+            )
 
     def convert_to_hf(self, options: Namespace, parameters: NamedTensors) -> NamedTensors:
         from trainer_hooks.frameworks.miles_0_1.export import converted
@@ -70,6 +86,10 @@ class _ManagerAdapter(MilesAdapter):
         use_loaded_adapter(args)
         log_acceptance(args)
         use_servers()
+
+    def router_port(self, options: Any) -> int:
+        """Miles' own router gets all options of the run."""
+        return int(options.sglang_router_port if hasattr(options, "sglang_router_port") else options.port)
 
     def use_trainer_cells(self, args: Namespace) -> None:
         raise_if(lora_options.cell_problems(args), CELLS)

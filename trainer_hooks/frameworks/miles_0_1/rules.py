@@ -6,7 +6,7 @@ from argparse import Namespace
 
 from trainer_hooks.frameworks.miles_0_2 import rules as newer
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.rules import CELLS, Rule, rules_for
+from trainer_hooks.frameworks.options.rules import AHEAD, CELLS, NO_TOKEN, TOKEN, Rule, rules_for
 
 
 def _several_ranks_save_asynchronously(args: Namespace) -> bool:
@@ -17,6 +17,8 @@ def _several_ranks_save_asynchronously(args: Namespace) -> bool:
 
 RULES: dict[str, list[Rule]] = {
     **{feature: rules for feature, rules in newer.RULES.items() if feature != newer.SEVERAL_CELLS},
+    AHEAD: [Rule("--recompute-logprobs-via-prefill", "it would hide the older weights' logprobs; leave it out")],
+    TOKEN: [Rule("--use-miles-router", NO_TOKEN)],
     CELLS: [
         Rule(
             "--stream-optimizer-state-to-disk",

@@ -44,7 +44,6 @@ class MilesAdapter(Adapter):
         "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn",
     )
     data_sources = ("miles.rollout.data_source.",)
-    tis_module = "miles.backends.training_utils.loss_hub.corrections"
     has_critic_options = True
     against_low_memory_default = f"in Miles, they have not run on a GPU and need {LOW_MEMORY}"
 
@@ -61,27 +60,12 @@ class MilesAdapter(Adapter):
     def set_critic_directories(self, args: Namespace, load: str | None, save: str | None) -> None:
         args.critic_load, args.critic_save = load, save
 
-    def dump_omits_prefill_graphs(self, offloads: bool, is_colocated: bool) -> bool:
-        return is_colocated
-
-    def check_recording(self, args: Namespace, typed_options: Mapping[str, object]) -> None:
-        is_colocated = view(args).colocate or "--colocate" in typed_options
-        if is_colocated and view(args).debug_rollout_only and "--rollout-num-gpus" in typed_options:
-            logger.warning(
-                "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. To record "
-                "the colocated run's load, leave out --rollout-num-gpus."
-            )
-
     def evaluates_at_start(self, args: Namespace) -> bool:
         return os.path.basename(sys.argv[0]) == "train.py" and not args.skip_eval_before_train
 
     def has_own_router(self, args: Namespace) -> bool:
         router = view(args)["router"]  # v0.2.1 stores --use-miles-router as `--router miles`.
         return bool(view(args)["use_miles_router"]) or getattr(router, "value", router) == "miles"
-
-    def router_port(self, options: Any) -> int:
-        """Miles' own router gets all options of the run."""
-        return int(options.sglang_router_port if hasattr(options, "sglang_router_port") else options.port)
 
 
 class _WorkerAdapter(MilesAdapter):

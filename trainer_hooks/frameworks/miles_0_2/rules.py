@@ -5,17 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.rules import (
-    AHEAD,
-    CELLS,
-    LOW_MEMORY,
-    NO_TOKEN,
-    ON_POLICY,
-    ROLLOUTS,
-    TOKEN,
-    Rule,
-    rules_for,
-)
+from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, ON_POLICY, ROLLOUTS, Rule, rules_for
 
 
 def _sends_adapter(args: Namespace) -> bool:
@@ -83,6 +73,4 @@ RULES: dict[str, list[Rule]] = {
         *rules_for("--lora-rank --multi-lora", "LoRA is not covered; train all weights"),
         Rule("--true-on-policy-contract", "it selects SGLang's kernels; leave it out"),
     ],
-    AHEAD: [Rule("--recompute-logprobs-via-prefill", "it would hide the older weights' logprobs; leave it out")],
-    TOKEN: [Rule("--use-miles-router", NO_TOKEN), Rule("--router miles", NO_TOKEN)],
 }
