@@ -1,17 +1,20 @@
-"""Runs with one cell, whose whole recovery is a restart: beside a broken GPU, and before the first checkpoint."""
+"""Runs that recover by a restart: beside a broken GPU, and before the first checkpoint."""
 
 import contextlib
 import re
+import time
 
 import pytest
 import ray
 import torch
-from broken_gpu import BUSY, ECC, PORT, RunOnBrokenGpus
+from broken_gpu import BUSY, ECC, PORT, RunOnBrokenGpus, break_node
+from experiment import SYNTHETIC, Experiment
 from framework_runs import LIMIT_S, forks
 from killed_runs import KilledRun
 
 from megatron_rollout.runtime.placement import start_ray
 from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import IS_MILES_0_2
 from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.ray_node import add_node
 from trainer_hooks.audit import audit
@@ -49,6 +52,38 @@ def test_a_colocated_run_resumes_on_a_spare_after_its_gpu_has_broken(tmp_path, n
 
 
 @pytest.mark.slow
+@pytest.mark.only("miles-v0.2.1")
+def test_a_run_leaves_the_node_on_which_one_of_miles_cells_keeps_failing_once_it_has_a_spare(tmp_path, nodes):
+    """The cell is healed, and fails in each step."""
+    script = f"""{SYNTHETIC} --debug-train-only --num-rollout 6 --global-batch-size 16 --use-dynamic-batch-size
+        --max-tokens-per-gpu 256 --mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1
+        --actor-num-nodes 2 --custom-megatron-before-train-step-hook-path broken_gpu.fail_on_a_broken_node"""
+    environment = nodes.environment | {"TESTBED_BFLOAT16": "1"}
+    run = Experiment(make_job(tmp_path / "job", rollouts=6), tmp_path / "experiment", environment, script)
+    second = nodes.add()
+    (tmp_path / "broken").mkdir()
+    with run.launched("--num-trainer-cells 2 --max-cell-restarts 1"), run.held_in(4) as wait_for_spare:
+        with run.held_in(3) as wait_for_death:
+            with run.held_in(2) as wait_for_heal:
+                run.until(lambda: run.events("committed"))
+                break_node(tmp_path / "broken", second, ECC)
+                wait_for_heal()
+                run.until(lambda: run.events("cell_restarted"))
+                time.sleep(7)  # Miles' controller looks for new cells every five seconds.
+            wait_for_death()
+            run.until(lambda: len(run.events("cell_dead")) == 2)
+        wait_for_spare()
+        assert not run.events("launch_ended"), "without a spare, the other cell goes on"
+        spare = nodes.add()
+    assert [(event["outcome"], event["saved"]) for event in run.events("launch_ended")] == [("restarting", 4)]
+    began = run.events("run_started")[-1].seq
+    places = {node for event in run.events("place") if event.seq > began for node, _ in event["places"]}
+    assert places == {nodes.cluster.head_node.node_id, spare.node_id}
+    assert "The run avoids the nodes" in run.log.read_text()
+    run.check_nothing_is_lost(5)
+
+
+@pytest.mark.slow
 def test_a_requeued_run_outlives_a_failed_start_of_its_server(tmp_path, nodes):
     with run_until_its_second_rollout(tmp_path, nodes, "--save-interval", "1") as run:
         run.requeue_onto_a_busy_port()
@@ -68,12 +103,17 @@ def test_a_run_without_a_checkpoint_starts_over_although_its_first_spare_is_brok
         run.until(lambda: "The run avoids the nodes" in run.log.read_text())
         spare = run.add_spare()
         assert run.finish() == {spare.node_id}
-    assert [event["nodes"] for event in run.events("nodes_suspected")] == [[broken_spare.node_id]]
+    if IS_MILES_0_2:  # The driver knows the server's GPUs already in its start.
+        failed = [event["places"] for event in run.events("place") if event["outcome"] == "failed"]
+        assert failed == [[[broken_spare.node_id, 0]]]
+    else:
+        assert [event["nodes"] for event in run.events("nodes_suspected")] == [[broken_spare.node_id]]
     assert len(run.events("accepted", "events.jsonl.1")) == 2 and len(run.events("accepted")) == 3
     assert "Starting over from the initial weights (restart 2 of 6)" in run.log.read_text()
 
 
 @pytest.mark.slow
+@pytest.mark.only("slime", "miles-v0.1.0")
 def test_a_ppo_run_starts_over_if_only_one_role_has_saved(tmp_path, nodes):
     """The critic saves first for recovery, and the actor first for the script. --load names the actor's --save."""
     job, roles = make_job(tmp_path / "job", rollouts=2), ("actor", "critic")

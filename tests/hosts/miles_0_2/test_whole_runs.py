@@ -6,6 +6,7 @@ import re
 import signal
 import time
 from pathlib import Path
+from statistics import fmean
 
 import httpx
 import pytest
@@ -18,6 +19,7 @@ from safetensors.torch import load_file
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
+from trainer_hooks.frameworks.logged_metrics import metrics_in
 
 pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(LIMIT_S)]
 STOPPED = 130
@@ -77,6 +79,14 @@ def check_weights(saves, expected, tolerance=0.0):
     assert expected and max(float((got[name] - expected[name]).abs().max()) for name in expected) <= tolerance
 
 
+def check_norms(run, expected):
+    """Compare each rollout's mean gradient norm with those that Miles alone has printed for its two steps."""
+    printed = [metrics_in(line) for line in (expected.parents[1] / "log").read_text().splitlines()]
+    steps = {line["train/step"]: line["train/grad_norm"] for line in printed if "train/grad_norm" in line}
+    assert len(steps) == 2 * ROLLOUTS and all(steps.values())
+    assert run.metrics("train/grad_norm") == {n: fmean([steps[2 * n], steps[2 * n + 1]]) for n in range(ROLLOUTS)}
+
+
 def workers(run, kind):
     """Return the live processes of a kind of Ray actor that have written to the launch's output."""
     pids = dict.fromkeys(map(int, re.findall(rf"\({kind}\w* pid=(\d+)\)", run.log.read_text())))
@@ -105,8 +115,10 @@ def test_a_killed_rank_and_lean_steps_train_the_weights_of_miles_alone(experimen
         wait()
         ranks(run)[0].kill()
         run.until(lambda: run.events("cell_dead"))
-    assert [outcome for outcome, _ in endings(run)] == ["restarting"] and len(run.events("nodes_suspected")) == 1
+    assert [outcome for outcome, _ in endings(run)] == ["restarting"]
+    assert [event["outcome"] for event in run.events("place")] == ["serving", "failed", "serving"]
     assert audit(run.events()).problems == [] and run.events()[-1].kind == "run_finished"
+    check_norms(run, alone(KL))
     check_weights(run.saves, alone(KL))
     assert {0} <= run.metrics("train/kl_loss").keys() < set(range(ROLLOUTS)), "lean rollouts omit the reference"
 
@@ -144,22 +156,36 @@ def test_a_server_that_fails_in_its_start_ends_the_launch_with_its_error(experim
 
 
 @pytest.mark.slow
-def test_a_colocated_run_outlasts_a_killed_server_a_killed_driver_and_a_stopped_rank(experiment, alone):
-    run = experiment(SYNTHETIC, COLOCATED, "--cell-progress-timeout 10")
-    with run.launched("", -signal.SIGKILL), run.held_in(3) as wait_for_later:
-        with run.held_in(2) as wait:
-            wait()
-            servers(run)[0].kill()
-            run.until(lambda: run.events("launch_ended"))
-        wait_for_later()
+@pytest.mark.parametrize("layout", [COLOCATED, f"{SERVERS} {QUICK}"], ids=["colocated", "separate"])
+def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_rank(experiment, alone, layout):
+    """The faults come in this order, in the generation of rollouts 1 to 5."""
+    run = experiment(SYNTHETIC, layout, "--cell-progress-timeout 10")
+    is_colocated = layout == COLOCATED
+    with run.held_in(1) as wait, run.launched("", STOPPED):
+        wait()
+        run.stop()
+    with run.held_in(4) as wait_for_driver, run.launched("", -signal.SIGKILL):
+        with run.held_in(3) as wait_for_cell:
+            with run.held_in(2) as wait:
+                wait()
+                servers(run)[0].kill()
+                run.until(lambda: len(endings(run)) == 2 or run.events("cell_restarted"))
+            wait_for_cell()
+            before = len(endings(run))
+            ranks(run)[-1].kill()
+            run.until(lambda: len(endings(run)) > before)
+        wait_for_driver()
         run.driver.kill()
-    with run.launched(""):
-        with run.held_in(4) as wait:
-            wait()
-            ranks(run)[-1].suspend()
-    assert endings(run)[0] == ("restarting", 1) and len(run.events("run_started")) == 4
-    assert [event["cause"] for event in run.events("cell_dead")] == ["exit", "hang"]
+    with run.launched(""), run.held_in(5) as wait:
+        wait()
+        ranks(run)[-1].suspend()
+    assert endings(run)[:-2] == [("stopped", 0), *[("restarting", 1)] * is_colocated]
+    assert [outcome for outcome, _ in endings(run)[-2:]] == ["restarting"] * 2
+    assert len(run.events("run_started")) == 5 + is_colocated
+    deaths = [(event["side"], event["cause"]) for event in run.events("cell_dead")]
+    assert deaths == [("rollout", "exit"), ("trainer", "exit"), ("trainer", "hang")]
     assert audit(run.events()).problems == []
+    check_norms(run, alone())
     check_weights(run.saves, alone())
 
 

@@ -26,11 +26,17 @@ PORT = "OSError: [Errno 98] Address already in use"
 
 def fail_on_a_broken_node(args, rollout_id=0, *_):
     """This is the framework's hook for a rank's start and for each step. Rollout 1 waits until a node has broken."""
-    broken = Path(args.output_dir).with_name("broken")
+    broken = Path(args.hf_checkpoint).parent.with_name("broken")
     while rollout_id == 1 and not any(broken.iterdir()):
         time.sleep(0.1)
     if (error := broken / os.environ["RAY_RAYLET_PID"]).exists():
         raise RuntimeError(error.read_text())
+
+
+def break_node(broken, node, error):
+    """`broken` is a folder beside the job."""
+    (written := broken.with_name("error")).write_text(error)
+    written.rename(broken / str(node.all_processes["raylet"][0].process.pid))
 
 
 class RunOnBrokenGpus:
@@ -84,8 +90,7 @@ class RunOnBrokenGpus:
         return add_node(self._nodes.cluster, "127.0.0.1", temp_dir=self._nodes._directory, num_cpus=4, num_gpus=1)
 
     def break_node(self, node, error):
-        (written := self._broken.with_name("error")).write_text(error)
-        written.rename(self._broken / str(node.all_processes["raylet"][0].process.pid))
+        break_node(self._broken, node, error)
 
     def finish(self):
         """Return the IDs of the nodes on which the last launch has had its cell and its server."""

@@ -13,9 +13,6 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from itertools import chain
-from math import isfinite
-from numbers import Real
-from statistics import fmean
 from typing import Any
 
 import ray
@@ -33,9 +30,9 @@ from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
-from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.live_groups import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import run_of
+from trainer_hooks.frameworks.driver.sample_statistics import finite_means
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.scheduled_saves import ScheduledSaves
 from trainer_hooks.frameworks.driver.shares import sample_ids, split_batch
@@ -114,8 +111,7 @@ class FrameworkCells(ScheduledSaves):
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.add_group(self.cells)
         self.run.log.listeners.append(self._feedback.gain.see)
-        self.saver = RoleSaver(args, self.cells, pruner=self.run.pruner, timer=self.run.save_timer)
-        self.run.savers.append(self.saver)
+        self._create_saver(self.cells)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_down = lambda cell, why: self._note_down(cell)
         atexit.register(self._end)
@@ -127,12 +123,7 @@ class FrameworkCells(ScheduledSaves):
         self._check_state()
         self._give_gpus_back()
         starts = [start for _, of_cell in sorted(self._first_rollouts.items()) for start in of_cell]
-        self.next_rollout = starts[0] if view(args).start_rollout_id is None else view(args).start_rollout_id
-        if self.role == "actor" and view(args).save_hf and view(args).num_rollout <= self.next_rollout:
-            self.saver.export(self.next_rollout - 1)  # The script trains nothing, and so would export nothing.
-        if self.role == "critic" or not view(args).use_critic:  # The last role decides where to start.
-            self.run.roll_back(self.next_rollout)
-            self.run.request_gpus(args)
+        if self._start_at(starts[0]):
             self.run.has_begun = bool(view(args).debug_train_only)  # No weight update ends that run's start.
         live_groups[self.role] = self
         return starts
@@ -324,9 +315,7 @@ class FrameworkCells(ScheduledSaves):
     def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch) -> None:
         roles = list(roles_in(self.args, rollout_id))
         columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
-        # Custom rewards need not be numbers.
-        numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
-        means = {name: fmean(column) for name, column in numbers.items() if column}
+        means = finite_means(columns)
         means["zero_advantage_share"] = zero_share(self.args, batch)
         self.run.log.append(
             "accepted", rollout_id=rollout_id, samples=sample_ids(rollout_id, rows), roles=roles, **means

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from math import isfinite
 from numbers import Real
+from statistics import fmean
 
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.stored_batch import MASK_SUMS
@@ -36,6 +38,12 @@ def statistics_of(args: Namespace, batch: Batch, rows: Sequence[int]) -> dict[st
         clipped = [length >= limit for length in columns["response_lengths"]]
         metrics[f"{_MULTI_TURN['response_lengths']}_clip_ratio"] = _mean(clipped)
     return metrics
+
+
+def finite_means(columns: Mapping[str, Iterable[object]]) -> dict[str, float]:
+    """Return the mean of each column's finite numbers, if it has any. Custom rewards need not be numbers."""
+    numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
+    return {name: fmean(column) for name, column in numbers.items() if column}
 
 
 def _mean(values: Sequence[float]) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
@@ -18,6 +19,22 @@ class ScheduledSaves:
     role: str
     run: Run
     saver: RoleSaver
+    next_rollout: int
+
+    def _create_saver(self, group: TrainGroup) -> None:
+        self.saver = RoleSaver(self.args, group, pruner=self.run.pruner, timer=self.run.save_timer)
+        self.run.savers.append(self.saver)
+
+    def _start_at(self, loaded_start: int) -> bool:
+        """Continue the run after the checkpoint that the cells have loaded. Return whether all roles have started."""
+        options = view(self.args)
+        self.next_rollout = loaded_start if options.start_rollout_id is None else options.start_rollout_id
+        if self.role == "actor" and options.save_hf and options.num_rollout <= self.next_rollout:
+            self.saver.export(self.next_rollout - 1)  # The script trains nothing, and so would export nothing.
+        if is_last := self.role == "critic" or not options.use_critic:  # The last role decides where to start.
+            self.run.roll_back(self.next_rollout)
+            self.run.request_gpus(self.args)
+        return is_last
 
     def has_finite_weights(self) -> bool:
         raise NotImplementedError

@@ -31,8 +31,6 @@ class LoggedRank(SavingRank, MegatronTrainRayActor):
     _has_state = False
 
     def init(self, args: Any, role: str, **options: Any) -> int | None:
-        if args.trainer_role != role:  # It would train with that role's loss, and overwrite its checkpoints.
-            raise RuntimeError(f"the {role} has received the options of the {args.trainer_role}")
         offer_stacks()
         record = CheckpointRecord()
         self._install(record)

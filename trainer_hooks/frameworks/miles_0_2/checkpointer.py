@@ -14,11 +14,11 @@ from miles.ray.checkpointer import PeriodicCheckpointer
 from miles.ray.rollout.rollout_executor import compute_rollout_checkpoint_dir
 from miles.ray.specs.rollout import ROLLOUT_EXECUTOR_POOL_ID
 from miles.ray.specs.train import TRAINER_CONCURRENCY_GROUPS
+from miles.utils.workers.naming import compute_cell_id
 
 from megatron_rollout.patches import Original
-from trainer_hooks.cells.quorum import NoLiveCells
-from trainer_hooks.cells.supervision.diagnosis import Cause
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
@@ -27,16 +27,16 @@ from trainer_hooks.frameworks.checkpoints.retention import taken_path
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
-from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch, process_of
+from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch
 from trainer_hooks.frameworks.driver.shares import sample_ids
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.miles_0_2.engines import InferenceHandle, servers, watch_servers
 from trainer_hooks.frameworks.miles_0_2.hooks import take_report
 from trainer_hooks.frameworks.miles_0_2.role import ROLLOUT, Role, TrainerHandle, batches
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
-from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched
+from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched, workers_of
+from trainer_hooks.frameworks.restart.failed_nodes import leave_failing_gpus
 from trainer_hooks.frameworks.restart.launches import end_before_teardown
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
@@ -45,6 +45,7 @@ logger = logging.getLogger(__name__)
 def follow_run(args: Namespace) -> None:
     """Put our classes between Miles' script and its workers. Call this in the driver."""
     watch_servers(args)
+    Pool.restarts = RestartPolicy(max_restarts=args.max_cell_restarts)
     ranks = {"worker_class": f"{__package__}.actor.LoggedRank", "concurrency_groups": TRAINER_CONCURRENCY_GROUPS}
     controller = {"worker_class": f"{__package__}.controller.DiagnosingController"}
     for target, fields in ((WorkerTargets.create_ranks, ranks), (WorkerTargets.create_controller, controller)):
@@ -80,7 +81,6 @@ class ExecutorHandle(Handle):
     def __init__(self, handle: Any, args: Namespace) -> None:
         super().__init__(handle)
         self._generations = GenerationWatch(args, POLL_S)
-        self._pool = Pool(name=ROLLOUT_EXECUTOR_POOL_ID)
         self._is_first = True
 
     async def repeat_lost_evaluation(self) -> None:
@@ -103,8 +103,7 @@ class ExecutorHandle(Handle):
         began, fields = time.monotonic(), {"rollout_id": rollout_id, "evaluation": is_evaluation}
         self._log("generation_began", **fields, servers=len(servers.cells))
         result = await watched(call, more=self._raise_if_overdue)
-        self._pool.look()
-        ((executor,),) = (cell.actors for cell in self._pool.cells.values())
+        (executor,) = workers_of(compute_cell_id(pool_id=ROLLOUT_EXECUTOR_POOL_ID, cell_index=0))
         ended, means = await watched(executor.__ray_call__.remote(take_report, rollout_id, is_evaluation))
         times = {"seconds": time.monotonic() - began, "at": time.time()}
         self._log("generation_ended", **fields | times | ended)
@@ -145,6 +144,8 @@ class RunCheckpointer(PeriodicCheckpointer):
                 role._save_for_recovery(rollout_id)
         await super().after_train(rollout_id)
         listener.allow(ROLLOUT)
+        for pool in (servers, self._actor.pool) if rollout_id + 1 < self._actor.args.num_rollout else ():
+            leave_failing_gpus(pool.failing.values())  # Miles would restart a cell or a server there without an end.
 
     async def _save_position(self, rollout_id: int) -> None:
         """Save the dataset position, which a stop in the next generation needs, and delete those that nothing needs."""
@@ -165,14 +166,6 @@ class RunCheckpointer(PeriodicCheckpointer):
             self._positions.remove(earlier)
         self._positions.append(rollout_id)
 
-    def _suspect_nodes(self, error: BaseException | None) -> None:
-        """Let a restart prefer other nodes than those of the dead cells or servers that have ended the launch."""
-        if isinstance(error, NoLiveCells | NoLiveEngines):
-            pools = [role.pool for role in _roles()] if isinstance(error, NoLiveCells) else [servers]
-            dead = [actor for pool in pools for cell in pool.cells.values() if not cell.alive for actor in cell.actors]
-            cause = error.diagnosis.cause if isinstance(error, NoLiveCells) else Cause.UNKNOWN
-            self._actor.run.relocation.suspect((process_of(actor)[1] for actor in dead), cause)
-
     async def close(self, succeeded: bool) -> None:
         """End the launch. Miles stops its trainer right after this."""
         actor, run = self._actor, self._actor.run
@@ -185,8 +178,6 @@ class RunCheckpointer(PeriodicCheckpointer):
                     role.saver.complete_pending()
                 if actor.next_rollout >= actor.args.num_rollout:
                     run.log.append("run_finished", rollouts=actor.args.num_rollout)
-            else:
-                self._suspect_nodes(sys.exception())
             end_before_teardown(None if succeeded else sys.exception())
         finally:
             for role in _roles() if actor.args.use_wandb else ():

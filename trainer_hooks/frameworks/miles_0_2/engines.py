@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import shlex
+import time
 from argparse import Namespace
 from typing import Any, ClassVar
 
@@ -13,7 +14,7 @@ from miles.ray.specs.inference import POOL_CATEGORY_INFERENCE_ENGINE, InferenceE
 
 from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE
 from megatron_rollout.patches import Original
-from trainer_hooks.cells.supervision.cell import State
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.miles_0_2.options import engine_command
@@ -21,7 +22,9 @@ from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.miles_0_2.workers import Handle, Pool, checks, last_output, watched
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
+from trainer_hooks.frameworks.servers.pinger import Pinger
 from trainer_hooks.frameworks.servers.process import check_backend, server_command
+from trainer_hooks.frameworks.servers.states import Silence
 
 #: The entry of a server's description from which Miles' clients take the admin token. Miles does not log it.
 _TOKEN = "sglang_admin_api_key"
@@ -29,6 +32,8 @@ _MOVES = ("offload", "offload_kv", "offload_weights", "onload", "onload_kv", "on
 _WAITS = ("init", "prepare_rollout", "prepare_eval", "pause_generation", "continue_generation", "flush_cache")
 
 servers = Pool(category=POOL_CATEGORY_INFERENCE_ENGINE, side="rollout")
+#: The servers whose health Miles does not check, by its ID.
+_pinged: dict[str, tuple[Pinger, Silence]] = {}
 
 
 class MegatronEngineSpec(InferenceEngineSpec):
@@ -88,17 +93,22 @@ def watch_servers(args: Namespace) -> None:
         return InferenceHandle.current
 
 
-def _check_servers(args: Namespace, probes: bool) -> None:
+def _check_servers(args: Namespace, error: BaseException | None) -> None:
     if InferenceHandle.has_served and Run.current is None:
         return
-    servers.look(probes=probes)
+    servers.look(probes=error is not None)
+    for name, (pinger, silence) in _pinged.items():
+        if cause := silence.check(pinger.owes_reply(), time.monotonic(), args.rollout_silence_timeout):
+            servers.mark_dead(servers.cells[name], DeathCause(DeathKind.NO_HEARTBEAT, cause))
     dead = [server for server in servers.cells.values() if not server.alive]
     problem = ""
     if dead and not InferenceHandle.has_served:
         output = last_output(dead[0])
         problem = f"rollout server {dead[0].index} has exited in its start ({output.rpartition('\n')[2]})\n{output}"
     elif dead and "rollout" not in (args.ft_components or ()):
-        problem = f"rollout server {dead[0].index} has died, and Miles cannot replace it in this run"
+        problem = (
+            f"rollout server {dead[0].index} has died ({servers.last_death}), and Miles cannot replace it in this run"
+        )
     elif InferenceHandle.has_served and servers.cells and not servers.ready:
         problem = "no rollout server that has the weights is left"
     if problem:
@@ -135,6 +145,10 @@ class InferenceHandle(Handle):
         except Exception:  # Miles needs the update lock to shut down.
             await self.handle.abort_update_weights()
             raise
+        if not self.has_served and "rollout" not in (self._args.ft_components or ()):
+            for name, client in zip(engines.engine_cell_ids, engines.rollout_engines, strict=True):
+                if name in servers.cells:  # Others are external.
+                    _pinged[name] = Pinger(client.server_url, self._args), Silence()
         return engines
 
     async def end_update_weights(self, **options: Any) -> object:
@@ -142,8 +156,8 @@ class InferenceHandle(Handle):
         servers.look()
         updated = options["snapshot_cell_id_to_hashes"].keys() - set(options["failed_cell_ids"])
         for name, server in servers.cells.items():
-            if server.alive and (name in updated or not self.has_served):  # Some models take no updates.
-                server.state = State.READY
+            if name in updated or not self.has_served:  # Some models take no updates.
+                servers.set_ready(server)
         result = await watched(self.handle.end_update_weights(**options))
         InferenceHandle.has_served = True
         return result

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import json
-import math
 from argparse import Namespace
 from collections.abc import Iterable, Mapping
-from numbers import Real
-from statistics import fmean
 from typing import Any
 
 from miles.utils.args.custom_function import CustomFunctionConfig
@@ -16,6 +13,7 @@ from miles.utils.args.schema import BaseConfig
 from miles.utils.env_report.redaction import redact_config_values
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.driver.sample_statistics import finite_means
 from trainer_hooks.frameworks.rollouts import eval_scores
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
@@ -104,9 +102,10 @@ def log_rollout(rollout_id: int, given: Any, samples: list[Any], metrics: object
     record_episodes(args, rollout_id, samples)
     rewards = [sample.reward and sample.get_reward_value(args) for sample in samples]
     columns = {"reward": rewards, "response_length": [sample.response_length for sample in samples]}
-    numbers = {name: [x for x in xs if isinstance(x, Real) and math.isfinite(x)] for name, xs in columns.items()}
-    ended = GenerationTimer(args, rollout_id).ended(samples) | {"seconds": seconds}
-    _reports[rollout_id] = ended, {name: fmean(xs) for name, xs in numbers.items() if xs}
+    _reports[rollout_id] = (
+        GenerationTimer(args, rollout_id).ended(samples) | {"seconds": seconds},
+        finite_means(columns),
+    )
     return _call_script_hook(given, [rollout_id], [samples, metrics, seconds])
 
 

@@ -21,12 +21,11 @@ from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_
 from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.save_watch import await_writes
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.driver.scheduled_saves import ScheduledSaves
 from trainer_hooks.frameworks.miles_0_2.engines import servers
-from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, ask_manager, checks, watched
+from trainer_hooks.frameworks.miles_0_2.workers import EXITED, POLL_S, Handle, Pool, ask_manager, checks, watched
 from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
 from trainer_hooks.frameworks.settings import roles
 from trainer_hooks.frameworks.timeouts import cell_timeouts
@@ -56,20 +55,14 @@ class Role(ScheduledSaves):
 
     def begin(self, first_rollout: int) -> None:
         """Join the run, once Miles' cells have loaded their checkpoint."""
-        args, run = self.args, self.run
+        run = self.run
         self.pool.look()
         for cell in self.pool.cells.values():
-            cell.state = State.READY
+            self.pool.set_ready(cell)
         checks[self.role] = self.check
         run.groups[self.role], live_groups[self.role] = self.group, self
-        self.saver = RoleSaver(args, self.group, pruner=run.pruner, timer=run.save_timer)
-        run.savers.append(self.saver)
-        self.next_rollout = first_rollout
-        if self.role == "actor" and args.save_hf and args.num_rollout <= first_rollout:
-            self.saver.export(first_rollout - 1)  # The script trains nothing, and so would export nothing.
-        if self.role == "critic" or not args.use_critic:
-            run.roll_back(first_rollout)
-            run.request_gpus(args)
+        self._create_saver(self.group)
+        if self._start_at(first_rollout):
             atexit.register(run.close)
             atexit.register(run.pruner.finish)
 
@@ -78,9 +71,9 @@ class Role(ScheduledSaves):
         """The cells that have the run's state."""
         return self.pool.ready
 
-    def check(self, probes: bool) -> None:
+    def check(self, error: BaseException | None = None) -> None:
         """Log the deaths and heals of Miles' cells. Raise NoLiveCells if none has the state."""
-        self.pool.look(probes=probes)
+        self.pool.look(probes=error is not None, cause=_death_by(error) if error else EXITED)
         for cell in [cell for cell in self.pool.cells.values() if cell.alive]:
             for actor in cell.actors:
                 if actor not in self._pulses:
@@ -91,12 +84,15 @@ class Role(ScheduledSaves):
             if cell.state is State.EMPTY and all(self._counts.get(actor) is not None for actor in cell.actors):
                 self._note_heal(cell)
         if not self.live:
-            cause = next((cell.cause for cell in self.pool.cells.values() if cell.cause), None)
-            raise NoLiveCells(f"no {self.role} cell holds the run's state any more ({cause})")
+            raise self._loss()
+
+    def _loss(self) -> NoLiveCells:
+        cause = self.pool.last_death
+        return NoLiveCells(f"no {self.role} cell holds the run's state any more ({cause})", cause.diagnosis)
 
     def _note_heal(self, cell: Cell) -> None:
         self.pool.note("heal", cell, source=next((other.index for other in self.live), None), version=self.version)
-        cell.state = State.READY
+        self.pool.set_ready(cell)
 
     async def call[T](self, call: Awaitable[T], limit_s: float) -> T:
         """Await a call to Miles' controller, and kill the cells if none makes progress for `limit_s` seconds."""
@@ -109,17 +105,9 @@ class Role(ScheduledSaves):
             elif (seconds := silent.read()) > limit_s:
                 for cell in self.live:
                     self.pool.kill(cell, DeathCause(DeathKind.HANG, f"no progress for {seconds:.0f} s"))
-                self.check(False)
+                self.check()
 
-        try:
-            return await watched(call, [self.role], kill_if_hung)
-        except NoLiveCells as loss:
-            if (error := loss.__cause__) is None:
-                raise
-            cause = first_line(error).removeprefix("NonRetryableError: ")
-            raise NoLiveCells(
-                f"no {self.role} cell holds the run's state any more ({cause})", diagnose(error)
-            ) from error
+        return await watched(call, [self.role], kill_if_hung)
 
     async def train(self, rollout_id: int, call: Callable[[], Awaitable[object]]) -> object:
         """Let Miles train a rollout, which the log shows as one step."""
@@ -190,8 +178,7 @@ class Role(ScheduledSaves):
         except ray.exceptions.GetTimeoutError:
             self.pool.kill(cell, DeathCause(DeathKind.HANG, f"no answer for {timeout_s:.0f} s"))
         except ray.exceptions.RayError as error:
-            kind = DeathKind.EXCEPTION if isinstance(error, ray.exceptions.RayTaskError) else DeathKind.EXIT
-            self.pool.kill(cell, DeathCause(kind, first_line(error), diagnose(error)))
+            self.pool.kill(cell, _death_by(error))
         return None
 
     def save_on_one(
@@ -203,15 +190,13 @@ class Role(ScheduledSaves):
         settle: object = None,  # Only our own cells wait for a save whose connection has broken.
     ) -> tuple[Cell, list[Any]]:
         """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank)."""
-        cause = DeathCause(DeathKind.EXIT)
         for cell in sorted(self.live, key=lambda cell: cell is not prefer):
             calls, limit_s = begin(cell), self.timeouts.save_stall_s
             if not await_writes(calls, directories, lambda: self.timeouts.save_stall_s):
                 self.pool.kill(cell, DeathCause(DeathKind.STALLED_SAVE, f"it wrote nothing for {limit_s:.0f} s"))
             elif (results := self._results(cell, calls, limit_s)) is not None:
                 return cell, results
-            cause = cell.cause or cause
-        raise NoLiveCells(f"no {self.role} cell holds the run's state any more ({cause})", cause.diagnosis)
+        raise self._loss()
 
     def has_finite_weights(self) -> bool:
         return all(self.save_on_one(lambda cell: [actor.has_finite_weights.remote() for actor in cell.actors], [])[1])
@@ -231,6 +216,11 @@ class Role(ScheduledSaves):
         checks.clear()
 
 
+def _death_by(error: BaseException) -> DeathCause:
+    kind = DeathKind.EXCEPTION if isinstance(error, ray.exceptions.RayTaskError) else DeathKind.EXIT
+    return DeathCause(kind, first_line(error).removeprefix("NonRetryableError: "), diagnose(error))
+
+
 class TrainerHandle(Handle):
     """The driver's handle on the controller of one role."""
 
@@ -243,7 +233,7 @@ class TrainerHandle(Handle):
         role.args.num_rollout = request.num_rollout  # It may follow from --num-epoch.
         role.pool.look()
         starts = await watched(self.handle.init(request))
-        role.begin(starts[0] if role.args.start_rollout_id is None else role.args.start_rollout_id)
+        role.begin(starts[0])
         return starts
 
     async def train(self, rollout_id: int, *arguments: object, **options: object) -> object:

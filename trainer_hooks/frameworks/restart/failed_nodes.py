@@ -20,7 +20,8 @@ from typing import Any
 from megatron_rollout.patches import Original, require
 from megatron_rollout.runtime.ray_utils import ray
 from megatron_rollout.runtime.threads import wait_until
-from trainer_hooks.cells.supervision.hardware import live_nodes
+from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
+from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus, live_nodes
 from trainer_hooks.events.ledger import MEMORY_S, Ledger
 from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.adapter import adapter
@@ -96,7 +97,7 @@ def nodes_to_avoid(suspects: Sequence[str], gpus: Mapping[str, int], free: Mappi
 
 def place_beside(suspects: Sequence[str], needed: int, create: Callable[[], Any]) -> Any:
     """Return the placement group of `needed` GPUs that `create` requests, on other nodes than `suspects` if it fits."""
-    gpus = {node["NodeID"]: int(node["Resources"].get("GPU", 0)) for node in ray.nodes() if node["Alive"]}
+    gpus = _gpus_by_node()
     if not nodes_to_avoid(suspects, gpus, gpus, needed):
         return create()
     if "bundle_label_selector" not in inspect.signature(ray.util.placement_group).parameters:
@@ -121,6 +122,24 @@ def place_beside(suspects: Sequence[str], needed: int, create: Callable[[], Any]
     finally:
         for blocker in blockers:
             ray.util.remove_placement_group(blocker)
+
+
+def leave_failing_gpus(places: Iterable[Sequence[Slot]]) -> None:
+    """Raise RecoveryTimeout, which saves and restarts the run, if it can do without the nodes of one of these places.
+
+    Otherwise the run goes on, because its restart would have to start on the GPUs that keep failing.
+    """
+    for slots in places:
+        gpus, nodes = _gpus_by_node(), list(dict.fromkeys(slot.node for slot in slots))
+        in_use = sum(gpus.values()) - int(ray.available_resources().get("GPU", 0))
+        if nodes and nodes_to_avoid(nodes, gpus, gpus, in_use) == nodes:
+            raise RecoveryTimeout(
+                f"the cell or server on {describe_gpus(slots)} keeps failing, and other GPUs are free"
+            )
+
+
+def _gpus_by_node() -> dict[str, int]:
+    return {node["NodeID"]: int(node["Resources"].get("GPU", 0)) for node in ray.nodes() if node["Alive"]}
 
 
 def _settled_free_gpus(needed: int) -> dict[str, int]:
