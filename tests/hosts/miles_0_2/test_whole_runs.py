@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import fmean
 
 import httpx
+import psutil
 import pytest
 import torch
 from experiment import COLOCATED, SYNTHETIC, Experiment, weights
@@ -186,6 +187,22 @@ def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_ran
     assert deaths == [("rollout", "exit"), ("trainer", "exit"), ("trainer", "hang")]
     assert audit(run.events()).problems == []
     check_norms(run, alone())
+    check_weights(run.saves, alone())
+
+
+@pytest.mark.slow
+def test_a_stopped_colocated_server_costs_a_restart_and_no_rollout(experiment, alone):
+    run = experiment(SYNTHETIC, COLOCATED, "--rollout-silence-timeout 10")
+    with run.launched(""), run.held_in(2) as wait:
+        wait()
+        (server,) = servers(run)
+        server.suspend()
+        run.until(lambda: run.events("launch_ended"))
+    assert (
+        endings(run) == [("restarting", 1)] and "answered no request for 10 s" in run.events("cell_dead")[0]["detail"]
+    )
+    assert not server.is_running() or server.status() == psutil.STATUS_ZOMBIE
+    run.check_nothing_is_lost(ROLLOUTS - 1)
     check_weights(run.saves, alone())
 
 
