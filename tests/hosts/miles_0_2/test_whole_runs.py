@@ -138,7 +138,7 @@ def test_the_servers_need_the_admin_token_and_a_killed_one_is_replaced_within_th
         updated = lambda event: event.seq > restart.seq and event["rollout_cell"] == restart["cell"]  # noqa: E731
         run.until(lambda: sum(event["ok"] for event in filter(updated, run.events("refit"))) > 1)
         run.stop()
-    assert len(run.events("run_started")) == 1
+    assert len(run.events("run_started")) == 1 and "never retrieved" not in run.log.read_text()
     run.check_nothing_is_lost(run.events()[-1]["saved"])
     assert max(run.metrics("train/train_rollout_logprob_abs_diff").values()) < 1e-5
     token = (run.run / "admin_token").read_bytes()

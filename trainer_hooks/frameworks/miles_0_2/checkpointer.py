@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import shutil
 import sys
@@ -170,6 +171,7 @@ class RunCheckpointer(PeriodicCheckpointer):
         """End the launch. Miles stops its trainer right after this."""
         actor, run = self._actor, self._actor.run
         Handle.is_abandoned = not succeeded
+        asyncio.get_running_loop().set_exception_handler(_report_unless_exit)
         try:
             if succeeded:
                 await ExecutorHandle.current.repeat_lost_evaluation()
@@ -182,3 +184,9 @@ class RunCheckpointer(PeriodicCheckpointer):
         finally:
             for role in _roles() if actor.args.use_wandb else ():
                 finish_wandb_on_ranks(role.group)
+
+
+def _report_unless_exit(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """A stopped launch exits from inside the script's task. asyncio would bury its last message under a traceback."""
+    if not isinstance(context.get("exception"), SystemExit):
+        loop.default_exception_handler(context)
