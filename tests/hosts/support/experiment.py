@@ -8,17 +8,20 @@ import asyncio
 import contextlib
 import importlib
 import json
+import os
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import torch
-from framework_runs import LIMIT_S, PYTHON, wait_until
+from framework_runs import LIMIT_S, PYTHON, forks, wait_until
 from torch.distributed import checkpoint
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
@@ -123,6 +126,13 @@ class Experiment:
         assert [event["rollout_id"] for event in self.events("accepted")] == list(range(last_rollout + 1))
         assert tracked(self.saves) == last_rollout and last_rollout in finish_times(self.saves)
         assert audit(self.events(), unfinished=self.events()[-1].get("outcome") == "failed").problems == []
+
+
+@contextlib.contextmanager
+def experiments(job, script_options):
+    """Start a Ray node with one GPU, and yield a function that makes the script's `Experiment` in a folder."""
+    with mock.patch.dict(os.environ, forks().variables), local_nodes(gpus=1) as nodes:
+        yield lambda folder: Experiment(job, folder, nodes.environment, script_options)
 
 
 def weights(directory, rollout):

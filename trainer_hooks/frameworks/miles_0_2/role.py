@@ -60,6 +60,8 @@ class Role(ScheduledSaves):
         for cell in self.pool.cells.values():
             self.pool.set_ready(cell)
         checks[self.role] = self.check
+        for cell in self.live:  # Without this event, the dashboard would show it as starting for good.
+            self.pool.note("heal", cell, source=None, version=self.version)
         run.groups[self.role], live_groups[self.role] = self.group, self
         self._create_saver(self.group)
         if self._start_at(first_rollout):
