@@ -25,6 +25,9 @@ LORA = """--megatron-to-hf-mode bridge --lora-dropout 0 --target-modules all-lin
     --lr-decay-style linear --lr-decay-iters 12"""
 #: The script of a run with --run-dir, which is stopped in the generation of rollout 3.
 STOPPED_RUN = f"{SYNTHETIC} --debug-train-only --num-rollout 6 --lr-decay-style cosine"
+#: The script of a run with --run-dir. Its last weights depend on the moments, the schedule and the dataset position.
+KILLED_RUN = f"""{SYNTHETIC} --debug-train-only --num-rollout 4 --lr-decay-style cosine --save-interval 2
+    --recovery-save-interval 0"""
 
 
 def launch(job, directory, name, more=""):

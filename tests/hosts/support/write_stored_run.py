@@ -13,9 +13,15 @@ Copy this file and `stored_framework_runs.py` into a checkout of the release. Ru
 Run this one in the environment of Miles v0.1.0:
 
     python tests/hosts/support/write_stored_run.py run-dir tests/hosts/stored/RELEASE-miles-run.tar.xz
+
+Run this one in the environment of each recommended framework:
+
+    python tests/hosts/support/write_stored_run.py killed tests/hosts/stored/RELEASE-FRAMEWORK-killed-run.tar.xz
 """
 
 import shutil
+import signal
+import socket
 import sys
 import tarfile
 import tempfile
@@ -37,6 +43,7 @@ from stored_framework_runs import (  # noqa: E402  # isort: skip
     PRUNED,
     RECOVERY,
     STOPPED_RUN,
+    KILLED_RUN,
     WITH_PROMPTS,
     continue_lora,
     launch,
@@ -95,6 +102,26 @@ def write_lora(root):
     return ["job", "a/run/events.jsonl", "a/saved", "a/samples/2.pt", "finished.bin"]
 
 
+def write_killed(root):
+    """The driver is killed after rollout 2. The archive also has the last weights of a run that nothing has stopped."""
+    from experiment import experiments, weights
+    from safetensors.torch import save_file
+
+    job = make_job(root / "job", rollouts=4, layers=1, hidden=16, heads=2, kv_heads=1, head_dim=8, ffn=16)
+    with experiments(job, KILLED_RUN) as experiment:
+        (whole := experiment(root / "whole")).launch("")
+        run = experiment(root / "a")
+        with run.held_in(3) as wait, run.launched("", -signal.SIGKILL):
+            wait()
+            run.driver.kill()
+    for folder in (*run.saves.glob("events"), *run.saves.glob("rollout/*/debug_events")):
+        shutil.rmtree(folder)  # Miles' own logs hold this machine's environment variables, and a resume needs none.
+    heartbeat = run.run / "heartbeat"
+    heartbeat.write_text(heartbeat.read_text().replace(socket.gethostname(), "node"))
+    save_file(weights(whole.saves, 3), root / "finished.safetensors")
+    return ["job", "a/run", "finished.safetensors"]
+
+
 def main(kind, archive):
     with tempfile.TemporaryDirectory() as root:
         writers = {
@@ -105,6 +132,7 @@ def main(kind, archive):
             "run-dir": write_run_dir,
             "dump": write_dump,
             "lora": write_lora,
+            "killed": write_killed,
         }
         names = writers[kind](Path(root))
         with tarfile.open(archive, "w:xz") as tar:
