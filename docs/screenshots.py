@@ -47,9 +47,9 @@ def run_built_in(work: Path) -> Path:
 
 
 def run_slime(work: Path) -> Path:
-    test = ["tests/hosts/test_rollouts.py", "-k", "test_cells_train_while_the_next", "--basetemp", str(work / "test")]
-    subprocess.run([os.environ["SLIME_PYTHON"], "-m", "pytest", *test], cwd=DOCS.parent, check=True)
-    return work / "test/test_cells_train_while_the_nex0/run"
+    script = DOCS.parent / "tests/hosts/support/write_pictured_run.py"
+    subprocess.run([os.environ["SLIME_PYTHON"], script, work], check=True)
+    return work / "slime-run"
 
 
 def screenshot(run: Path, script: str, picture: Path) -> None:
