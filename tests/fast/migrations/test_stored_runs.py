@@ -23,6 +23,7 @@ from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ARCHIVES = Path(__file__).with_name("stored_runs")
 RELEASES = ["b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af", "24cfd57", "373a6b7", "1898d3d", "348bd976"]
+RELEASES += ["f3ffb8ed"]
 
 
 @pytest.fixture(params=RELEASES)
@@ -117,7 +118,7 @@ def test_the_audit_accepts_the_logs(release, capsys):
     assert audit.main(["grpo/events.jsonl", "--heals", "2"]) == 1
     assert "expected 2 heals, the log holds 1" in capsys.readouterr().out
     (discard,) = [event for event in log.iter_events("grpo/events.jsonl") if event.get("decision") == "discard"]
-    assert ("has ended abruptly" if release in ("1898d3d", "348bd976") else "died") in dict(discard["votes"])[1]
+    assert ("has ended abruptly" if release in RELEASES[7:] else "died") in dict(discard["votes"])[1]
 
 
 @pytest.mark.e2e
