@@ -105,6 +105,11 @@ def servers(run):
     return [process for process in started if "megatron_rollout.serve" in process.cmdline()]
 
 
+def port_of(server):
+    words = server.cmdline()
+    return int(words[words.index("--port") + 1])
+
+
 def endings(run):
     return [(event["outcome"], event.get("saved")) for event in run.events("launch_ended")]
 
@@ -129,8 +134,7 @@ def test_the_servers_need_the_admin_token_and_a_killed_one_is_replaced_within_th
     run = experiment(SERVERS, QUICK, "--custom-rm-path experiment.reward --num-rollout 200")
     with run.launched("", STOPPED):
         run.until(lambda: run.events("committed"))
-        words = servers(run)[0].cmdline()
-        url = f"http://127.0.0.1:{words[words.index('--port') + 1]}/continue_generation"
+        url = f"http://127.0.0.1:{port_of(servers(run)[0])}/continue_generation"
         assert httpx.post(url, json={}, trust_env=False).status_code == 401
         servers(run)[0].kill()
         run.until(lambda: run.events("cell_restarted"))
@@ -195,7 +199,12 @@ def test_a_stopped_colocated_server_costs_a_restart_and_no_rollout(experiment, a
     run = experiment(SYNTHETIC, COLOCATED, "--rollout-silence-timeout 10")
     with run.launched(""), run.held_in(2) as wait:
         wait()
-        (server,) = servers(run)
+        (launcher,) = servers(run)  # Its first rank answers the requests.
+        port = port_of(launcher)
+        sockets = (one for one in psutil.net_connections() if one.status == "LISTEN" and one.laddr.port == port)
+        (server,) = (
+            process for pid in {one.pid for one in sockets} for process in job_processes() if process.pid == pid
+        )
         server.suspend()
         run.until(lambda: run.events("launch_ended"))
     assert (
