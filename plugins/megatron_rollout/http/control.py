@@ -431,5 +431,6 @@ ROUTES: tuple[Endpoint, ...] = (
     command("/register_lora_adapter", NewAdapter),
     command("/unload_lora_adapter", AdapterName),
     ("POST", "/load_lora_adapter /update_weights_from_ipc /pull_weights /encode /classify", unsupported_route),
+    ("POST", "/plugin_weight_update", unsupported_route),
     ("GET", "/get_remote_instance_transfer_engine_info", unsupported_route),
 )

@@ -1,6 +1,7 @@
 """Miles v0.2.1 under the launcher, on one Ray node. On synthetic samples, it must train the same weights as alone."""
 
 import functools
+import itertools
 import json
 import re
 import signal
@@ -75,17 +76,19 @@ def alone(experiment):
     return saves
 
 
-def check_weights(saves, expected, tolerance=0.0):
+def check_weights(saves, expected, rtol=0.0, atol=0.0):
     got, expected = weights(saves, ROLLOUTS - 1), weights(expected, ROLLOUTS - 1)
-    assert expected and max(float((got[name] - expected[name]).abs().max()) for name in expected) <= tolerance
+    assert expected
+    torch.testing.assert_close({name: got[name] for name in expected}, expected, rtol=rtol, atol=atol)
 
 
-def check_norms(run, expected):
-    """Compare each rollout's mean gradient norm with those that Miles alone has printed for its two steps."""
+def check_norms(run, expected, steps_per_rollout=2, rel=0.0):
+    """Compare each rollout's mean gradient norm with those that Miles alone has printed for its steps."""
     printed = [metrics_in(line) for line in (expected.parents[1] / "log").read_text().splitlines()]
     steps = {line["train/step"]: line["train/grad_norm"] for line in printed if "train/grad_norm" in line}
-    assert len(steps) == 2 * ROLLOUTS and all(steps.values())
-    assert run.metrics("train/grad_norm") == {n: fmean([steps[2 * n], steps[2 * n + 1]]) for n in range(ROLLOUTS)}
+    assert sorted(steps) == list(range(steps_per_rollout * ROLLOUTS)) and all(steps.values())
+    means = map(fmean, itertools.batched((steps[step] for step in sorted(steps)), steps_per_rollout))
+    assert run.metrics("train/grad_norm") == pytest.approx(dict(enumerate(means)), rel=rel, abs=0)
 
 
 def workers(run, kind):
@@ -240,7 +243,10 @@ def test_miles_own_cells_heal_a_killed_one_within_the_launch(experiment, alone):
         run.until(lambda: run.events("cell_restarted"))
         time.sleep(7)  # Miles' controller looks for new cells every five seconds.
     assert audit(run.events(), heals=1).problems == [] and not endings(run)
-    check_weights(run.saves, alone(ONE_STEP, TESTBED_BFLOAT16="1"), tolerance=2e-3)
+    # Miles' cells need bfloat16, and sum their gradients in another order. So a weight may round to the next number.
+    expected, spacing = alone(ONE_STEP, TESTBED_BFLOAT16="1"), torch.finfo(torch.bfloat16).eps
+    check_norms(run, expected, steps_per_rollout=1, rel=spacing / 4)
+    check_weights(run.saves, expected, rtol=spacing, atol=1e-3)
 
 
 @pytest.mark.slow

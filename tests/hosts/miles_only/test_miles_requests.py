@@ -15,14 +15,16 @@ from moe_job import make_moe_job
 
 from tests.chaos.testbed.train_host import servers
 
-# The expected errors of rejected calls. The first two are unsupported, and the others have no sender here.
+# The expected errors of rejected calls. The first three are unsupported, and the others have no sender here.
 REFUSED = {
     "pull_weights": "not supported",
+    "plugin_weight_update": "not supported",
     "get_remote_instance_transfer_engine_info": "not supported",
     "init_weights_update_group": "rank_offset: 1 is not below",
     "update_weights_from_distributed": "was not joined",
     "load_lora_adapter_from_distributed": "was not joined",
     "update_weights_from_tensor": "0 payloads",
+    "update_weights_from_tensor_encoded": "0 payloads",
     "load_lora_adapter_from_tensors": "0 payloads",
     "end_weight_update": "the weight update ended, without",
 }
@@ -31,14 +33,16 @@ REFUSED = {
 @pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(600)
 def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
+    module = framework_module("backends.sglang_utils.sglang_api_client")
     values = dict(
         rank=0, action="checksum", model_path=str(dense / "hf"), weight_version="1", lora_name="a", config_dict={},
         names=[], dtypes=[], shapes=[], serialized_named_tensors=[], group_name="g", backend="gloo", rank_offset=1,
         world_size=1, master_address="127.0.0.1", master_port=9, target_version=1, local_checkpoint_dir="", source_dir="",
+        stream_id="s", handler="h", payload={}, body=module.encode_update_weights_from_tensor_body([]),
     )  # fmt: skip
 
     async def refusals(url: str) -> dict[str, str]:
-        client, said = framework_module("backends.sglang_utils.sglang_api_client").SGLangApiClient(url), {}
+        client, said = module.SGLangApiClient(url), {}
         for name, call in vars(type(client)).items():
             if inspect.iscoroutinefunction(call) and not name.startswith("_"):
                 try:
