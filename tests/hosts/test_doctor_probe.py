@@ -26,7 +26,8 @@ def test_a_missing_patch_target_is_named():
 from trainer_hooks.doctor.probe import framework; facts = framework("{FRAMEWORK}")
 print(facts["obstacles"]["--num-trainer-cells"], facts["obstacles"]["--true-on-policy"], sep="\\n")"""
     output = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=280)
-    assert ["train_one_step" in line for line in output.splitlines()[-2:]] == [True, True], output
+    is_named = ["train_one_step" in line for line in output.splitlines()[-2:]]
+    assert is_named == [not IS_MILES_0_2, True], output  # That release's own cells do not need the function.
 
 
 def test_the_launcher_refuses_the_engine_on_the_frameworks_megatron(dense, monkeypatch):

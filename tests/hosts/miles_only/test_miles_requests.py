@@ -15,10 +15,11 @@ from moe_job import make_moe_job
 
 from tests.chaos.testbed.train_host import servers
 
-# The expected errors of rejected calls. The first three are unsupported, and the others have no sender here.
+# The expected errors of rejected calls. The first four are unsupported, and the others have no sender here.
 REFUSED = {
     "pull_weights": "not supported",
     "plugin_weight_update": "not supported",
+    "load_lora_adapter": "not supported",
     "get_remote_instance_transfer_engine_info": "not supported",
     "init_weights_update_group": "rank_offset: 1 is not below",
     "update_weights_from_distributed": "was not joined",
@@ -38,7 +39,8 @@ def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
         rank=0, action="checksum", model_path=str(dense / "hf"), weight_version="1", lora_name="a", config_dict={},
         names=[], dtypes=[], shapes=[], serialized_named_tensors=[], group_name="g", backend="gloo", rank_offset=1,
         world_size=1, master_address="127.0.0.1", master_port=9, target_version=1, local_checkpoint_dir="", source_dir="",
-        stream_id="s", handler="h", payload={}, body=module.encode_update_weights_from_tensor_body([]),
+        stream_id="s", handler="h", payload={}, role="target", lora_path="",
+        body=module.encode_update_weights_from_tensor_body([]),
     )  # fmt: skip
 
     async def refusals(url: str) -> dict[str, str]:
