@@ -33,7 +33,7 @@ def parse_and_undo(*given, **named):
 arguments.parse_args = parse_and_undo
 runpy.run_path("{script}", run_name="__main__")
 """
-#: Makes our server answer as SGLang does, for a framework in which no real one runs on a CPU.
+#: Makes our server answer as SGLang does.
 AS_SGLANG = """
 import orjson
 dumps = orjson.dumps
@@ -55,6 +55,7 @@ def run_without(directory, targets, *options):
     return line
 
 
+@pytest.mark.only("slime", "miles-v0.1.0")
 def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     for name, value in sglang_servers.job_variables().items():
         monkeypatch.setenv(name, value)
@@ -79,6 +80,7 @@ def test_another_engine_under_a_worker_manager(tmp_path):
     assert "SGLang or another engine at http://" in line
 
 
+@pytest.mark.only("slime", "miles-v0.1.0")
 def test_the_frameworks_own_train_group_in_place_of_cells(tmp_path):
     targets = [("ray.placement_group", "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group")]
     if FRAMEWORK == "miles":  # With only one of the two patches, its actors fail in their `init`.

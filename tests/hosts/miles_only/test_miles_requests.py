@@ -36,11 +36,11 @@ REFUSED = {
 def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     module = framework_module("backends.sglang_utils.sglang_api_client")
     values = dict(
-        rank=0, action="checksum", model_path=str(dense / "hf"), weight_version="1", lora_name="a", config_dict={},
+        rank=0, action="checksum", model_path=str(dense / "hf"), weight_version="1", lora_name="a",
         names=[], dtypes=[], shapes=[], serialized_named_tensors=[], group_name="g", backend="gloo", rank_offset=1,
         world_size=1, master_address="127.0.0.1", master_port=9, target_version=1, local_checkpoint_dir="", source_dir="",
         stream_id="s", handler="h", payload={}, role="target", lora_path="",
-        body=module.encode_update_weights_from_tensor_body([]),
+        config_dict=dict(r=4, lora_alpha=8), body=module.encode_update_weights_from_tensor_body([]),
     )  # fmt: skip
 
     async def refusals(url: str) -> dict[str, str]:
