@@ -41,7 +41,7 @@ orjson.dumps = lambda *given, **named: dumps(*given, **named).replace(b'"backend
 """
 
 
-def run_without(directory, targets, *options):
+def run_without(directory, targets, *options, saying="a patch of the plugin has missed it"):
     """Return the last line of a job in which our replacements of these (module, name) pairs have no effect."""
     script = directory / "fork.py"
     script.write_text(UNDOING.format(framework=FRAMEWORK, targets=targets, script=SCRIPT))
@@ -51,7 +51,7 @@ def run_without(directory, targets, *options):
         assert run.wait(LIMIT_S) not in (0, None), (directory / "log").read_text()[-4000:]
     output = (directory / "log").read_text()
     assert not (directory / "trained").exists() and "Rollout generation" not in output and "(restart 1" not in output
-    (line,) = (line for line in output.splitlines() if "a patch of the plugin has missed it" in line)
+    (line,) = (line for line in output.splitlines() if saying in line)
     return line
 
 
@@ -76,8 +76,8 @@ def test_another_engine_under_a_worker_manager(tmp_path):
     (python := tmp_path / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {PLAIN_PYTHON} "$@"\n')
     os.chmod(python, 0o755)
     servers = "--rollout-python", str(python), "--rollout-num-gpus", "1"
-    line = run_without(tmp_path, [], *servers)
-    assert "SGLang or another engine at http://" in line
+    line = run_without(tmp_path, [], *servers, saying="--rollout-backend megatron, but the engine at http://")
+    assert "is sglang: this framework version is not supported" in line
 
 
 @pytest.mark.only("slime", "miles-v0.1.0")
