@@ -10,7 +10,7 @@ of the whole process, so a busy machine matters little, except to `paced_ratio`.
 | --- | --- | --- |
 | `step_ms`, `step_ratio` | A decode step, and its ratio to that of plain requests on a second server | 2 (256 requests) |
 | `llguidance_ratio` | The part of `step_ratio` in which llguidance computes masks, without the GIL | |
-| `paced_ratio` | For grammars, the wall time of a step, over the 6 ms that the GPU needs. At 1, the GPU never waits | 1.05 |
+| `paced_ratio` | For grammars, the wall time of a step, over the 6 ms that the GPU needs. At 1, the GPU never waits | |
 | `start_ms` | Per request, from the call to the first token | |
 | `reply_ms` | One reply, from its last token on | |
 | `decoding_s`, `health_s` | During one call, the longest gap between two steps, and the slowest `/health` | 0.5 |
