@@ -4,13 +4,14 @@ import copy
 import json
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 from chat_model import EOS, VOCAB, chat_tokenizer, make_chat_model
 from constraint_scenarios import constrained_lives
 from megatron_ranks import build_rank
 
-from megatron_rollout.engine.grammar import compiler
+from megatron_rollout.engine.grammar import compiler, constraints, response
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.types import SamplingParams
 
@@ -43,6 +44,31 @@ def test_responses_match_their_grammars_whatever_the_schedule(request, checkpoin
     assert all(other == seen for other in others)
     assert seen["matches"] > 3 and seen["preemptions"] and seen["resumed"], seen
     assert bool(seen["accepted"]) == ("speculative_algorithm" in options)
+
+
+def _allowed_after_rejected_drafts(grammar, drafts, written):
+    """Return the bytes that may follow `written`, in a response whose first step has rejected the text `drafts`."""
+    grammars = compiler.Grammars(tokenizer := chat_tokenizer(), VOCAB, [EOS])
+    answer = response.ConstrainedResponse(SamplingParams(grammar=grammar), [EOS], grammars)
+    masks = np.empty((len(drafts) + 1, grammars.mask_bytes), np.uint8)
+    constraints._fill(masks, [answer], [0])
+    has_failed = constraints._fill_after_drafts(masks, [answer], np.array([tokenizer.encode(drafts)]))
+    for token in tokenizer.encode(written):
+        answer.advance(token)
+    constraints._fill(masks, [answer], [0])
+    return set(tokenizer.decode(np.unpackbits(masks[0], bitorder="little").nonzero()[0].tolist())), has_failed
+
+
+@pytest.mark.parametrize("max_copied", [0, -1], ids=["copy", "rollback"])
+def test_rejected_drafts_leave_no_mask_behind(monkeypatch, max_copied):
+    monkeypatch.setattr(response, "_MAX_COPIED_TOKENS", max_copied)
+    grammar = 'start: "(" NUMBER ")" | "[" NUMBER "]"\nNUMBER: /[01]+/'
+    assert _allowed_after_rejected_drafts(grammar, "(1", "[1") == (set("01]"), False)
+
+
+def test_a_rejected_draft_that_leads_to_a_dead_end_does_not_fail_the_response():
+    grammar = 'start: "a" endless | "bc"\nendless: endless "a"'
+    assert _allowed_after_rejected_drafts(grammar, "a", "b") == ({"c"}, True)
 
 
 def _ends(rank, world, checkpoint):

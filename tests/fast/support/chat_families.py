@@ -263,7 +263,7 @@ class MaskedEngine(FakeEngine):
         elif (token := wanted) not in allowed:
             self.refused.append(len(run.ids))
             token = next((one for one in self._closers if one in allowed), allowed[0])
-        before = response.position  # A rejected draft must leave no trace.
+        before = response.begin_drafts()  # A rejected draft must leave no trace.
         response.advance(allowed[len(run.ids) % len(allowed)])
         response.go_back(before)
         response.advance(token)

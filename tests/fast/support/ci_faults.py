@@ -97,7 +97,7 @@ CI_FAULTS = {
         f"{_COMBINED}[qwen2_moe]",
     ),
     "a grammar reads tokens before they arrive": Fault(
-        ("engine/grammar/constraints.py", "        step.done.synchronize()\n", ""),
+        ("engine/grammar/constraints.py", "    step.done.synchronize()\n", ""),
         "test_speculation_gpu.py::test_grammars_hold_with_overlapping_steps[options0]",
         "before it has waited",
     ),

@@ -5,6 +5,7 @@ import functools
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from ci_faults import CI_FAULTS, with_fault
 from safetensors.torch import load_file, save_file
 from tiny_models import make_model
 
+import megatron_rollout
 from trainer_hooks.doctor import cli
 from trainer_hooks.doctor.comparison import judge
 from trainer_hooks.doctor.server import NotChecked
@@ -123,11 +125,17 @@ def test_each_check_notices_its_fault(tmp_path, fault, flags, failing):
 #: For each kind of output, a fault that only its own check can notice.
 WRONG_OUTPUTS = {
     "prompt logprobs": ("engine/runner.py", "hidden[start - cached : end - cached]", "hidden[: end - start].flip(0)"),
-    "top logprobs": ("engine/sampler/sampler.py", "to_host(torch.cat(values))", "to_host(torch.cat(values) - 1)"),
+    "top logprobs": ("engine/sampler/sampler.py", "torch.cat(values).view(", "(torch.cat(values) - 1).view("),
     "nuclei": ("engine/sampler/draws.py", ".add_(within[:, None])", ""),
     "routed experts": ("engine/runner.py", ".index_select(1, layers)", ".index_select(1, layers).flip(0)"),
-    "grammar": ("engine/grammar/constraints.py", "response.advance(tokens[row])", "pass"),
+    "grammar": ("engine/grammar/constraints.py", "response.advance(tokens[place])", "pass"),
 }
+
+
+@pytest.mark.parametrize("kind", WRONG_OUTPUTS)
+def test_the_fault_of_each_kind_of_output_can_be_planted(kind):
+    file, old, _ = WRONG_OUTPUTS[kind]
+    assert old in (Path(megatron_rollout.__file__).parent / file).read_text()
 
 
 @pytest.mark.slow
@@ -139,7 +147,6 @@ def test_each_kind_of_output_is_asked_for_and_judged(tmp_path, faulty):
     environment = with_fault(first if faulty else None, tmp_path)
     for file, old, new in others if faulty else ():
         source = tmp_path / "planted/megatron_rollout" / file
-        assert old in source.read_text()
         source.write_text(source.read_text().replace(old, new))
     flags = [*SMALL.split(), "--enable-return-routed-experts", "--enable-score-centering"]
     command = [sys.executable, "-c", ONCE, tmp_path / "log", "--model-path", checkpoint, *flags]

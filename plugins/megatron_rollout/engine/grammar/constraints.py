@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import os
 from bisect import bisect_left
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -18,7 +18,7 @@ from megatron.core.process_groups_config import ProcessGroupCollection
 from torch import Tensor
 
 from megatron_rollout.engine.grammar.compiler import Grammars
-from megatron_rollout.engine.grammar.response import ConstrainedResponse
+from megatron_rollout.engine.grammar.response import ConstrainedResponse, Position
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.runtime.device import device, on_gpu, to_device, to_host
@@ -32,6 +32,14 @@ def _executor() -> LLExecutor:
     from llguidance import LLExecutor
 
     return LLExecutor(min(8, len(os.sched_getaffinity(0))))
+
+
+class _Constrained(NamedTuple):
+    """The constrained samples of a step: their places among its samples and, on the leader, their responses."""
+
+    step: Launched
+    places: list[int]
+    responses: list[ConstrainedResponse]
 
 
 class Constraints:
@@ -48,7 +56,7 @@ class Constraints:
         self._is_leader = groups.tp.rank() == groups.pp.rank() == 0
         #: By the sample's id, which changes with a preemption. Other ranks than the leader know only the ids.
         self._running: dict[int, ConstrainedResponse | None] = {}
-        self._previous: Launched | None = None
+        self._previous: _Constrained | None = None
         self._drafts: tuple[Tensor, torch.cuda.Event] | None = None
 
     def admit(self, sample: Sample) -> None:
@@ -73,19 +81,18 @@ class Constraints:
         """
         if not self._running:
             return None
-        running = self._running
-        places = [place for place, key in enumerate(step.ids) if key in running]
-        if len(places) < len(running):
-            self._running = {key: running[key] for key in step.ids if key in running}
-        previous, self._previous = self._previous, step if places else None
-        if not places:
+        previous = self._previous
+        rows = previous._replace(step=step) if previous and previous.step.ids == step.ids else self._locate(step)
+        self._previous = rows if rows.places else None
+        if not rows.places:
             return None
-        decoding = bisect_left(places, step.batch.decoding)
-        shape = decoding * step.batch.width + len(places) - decoding, self.grammars.mask_bytes
+        decoding = bisect_left(rows.places, step.batch.decoding)
+        shape = decoding * step.batch.width + len(rows.places) - decoding, self.grammars.mask_bytes
         if self._is_leader:
-            self._follow(previous)
+            if previous is not None:
+                _follow(previous)
             masks = torch.empty(shape, dtype=torch.uint8, pin_memory=on_gpu())
-            self._compute(step, places, decoding, masks.numpy())
+            self._compute(rows, decoding, masks.numpy())
             masks = to_device(masks, device())
         else:
             masks = torch.empty(shape, dtype=torch.uint8, device=device())
@@ -96,52 +103,66 @@ class Constraints:
             dist.broadcast(masks, group=tp, group_src=0)
         return masks
 
-    def _follow(self, step: Launched | None) -> None:
-        """Wait for an earlier step, whether or not the engine has collected it, and advance the grammars by its tokens."""
-        if step is None or step.draws is None:
-            return
-        step.done.synchronize()
-        tokens, running = step.draws.tokens.tolist(), self._running
-        for row, _, key in step.rows():
-            if (response := running.get(key)) is not None:
-                response.advance(tokens[row])
+    def _locate(self, step: Launched) -> _Constrained:
+        """Find the step's constrained samples, and forget those that no longer run."""
+        places = [place for place, key in enumerate(step.ids) if key in self._running]
+        self._running = {step.ids[place]: self._running[step.ids[place]] for place in places}
+        return _Constrained(step, places, [response for response in self._running.values() if response])
 
-    def _compute(self, step: Launched, places: list[int], decoding: int, masks: np.ndarray) -> None:
-        """Fill `masks` for the step's samples at `places`, of which the first `decoding` have a row for each draft too.
+    def _compute(self, rows: _Constrained, decoding: int, masks: np.ndarray) -> None:
+        """Fill `masks` for these samples, of which the first `decoding` have a row for each draft token too.
 
         It fills every sample's first row, then the rows after one draft token, and so on.
         """
-        responses = cast("list[ConstrainedResponse]", [self._running[step.ids[place]] for place in places])
+        step, places, responses = rows
         width = step.batch.width
-        first_rows = [*range(0, decoding * width, width), *range(decoding * width, len(masks))]
-        _fill(masks, responses, first_rows)
+        has_failed = _fill(masks, responses, [*range(0, decoding * width, width), *range(decoding * width, len(masks))])
         if decoding and width > 1:
             assert self._drafts is not None
             self._drafts[1].synchronize()
-            _fill_after_drafts(masks, responses[:decoding], self._drafts[0].numpy()[places[:decoding]])
-        for place, response in zip(places, responses, strict=True):
-            if response.error:
+            has_failed |= _fill_after_drafts(masks, responses[:decoding], self._drafts[0].numpy()[places[:decoding]])
+        if has_failed:
+            for place, response in zip(places, responses, strict=True):
                 step.samples[place].grammar_error = response.error
 
 
-def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[int]) -> None:
-    """Write the mask of each response's next token into its row of `masks`."""
+def _follow(rows: _Constrained) -> None:
+    """Wait for an earlier step, whether or not the engine has collected it, and advance the grammars by its tokens."""
+    step, places, responses = rows
+    if step.draws is None:
+        return
+    step.done.synchronize()
+    tokens = step.draws.tokens.tolist()
+    if step.accepted is None:
+        for place, response in zip(places, responses, strict=True):
+            response.advance(tokens[place])
+        return
+    by_id = {step.ids[place]: response for place, response in zip(places, responses, strict=True)}
+    for row, _, key in step.rows():
+        if key in by_id:
+            by_id[key].advance(tokens[row])
+
+
+def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[int]) -> bool:
+    """Write the mask of each response's next token into its row of `masks`, and return whether a grammar has failed."""
     from llguidance.numpy import fill_next_token_bitmask_par
 
     if matchers := [(response.matcher, row) for response, row in zip(responses, rows, strict=True) if response.matcher]:
         fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
     if len(matchers) < len(rows):
         masks[[row for response, row in zip(responses, rows, strict=True) if response.matcher is None]] = 0xFF
-    data, size = masks.reshape(-1).data, masks.shape[1]
+    data, size, has_failed = masks.reshape(-1).data, masks.shape[1], False
     for response, row in zip(responses, rows, strict=True):
-        if (matcher := response.answer_matcher) is None or matcher.is_stopped() or response.error:
+        if (matcher := response.answer_matcher) is None or matcher.is_stopped():
             response.complete(data[row * size : (row + 1) * size])
+            has_failed |= bool(response.error)
+    return has_failed
 
 
-def _fill_after_drafts(masks: np.ndarray, responses: list[ConstrainedResponse], drafts: np.ndarray) -> None:
-    """Write the masks that follow the draft tokens [responses, drafts], and leave the responses as they were."""
-    width = drafts.shape[1] + 1
-    before = [response.position for response in responses]
+def _fill_after_drafts(masks: np.ndarray, responses: list[ConstrainedResponse], drafts: np.ndarray) -> bool:
+    """Do the same for the masks that follow the draft tokens [responses, drafts]. The responses stay where they were."""
+    width, has_failed = drafts.shape[1] + 1, False
+    before: list[tuple[ConstrainedResponse, Position]] = []
     live = np.arange(len(responses))
     for depth in range(1, width):
         tokens, rows = drafts[live, depth - 1], live * width + depth
@@ -149,8 +170,11 @@ def _fill_after_drafts(masks: np.ndarray, responses: list[ConstrainedResponse], 
         masks[(rows[~is_allowed, None] + np.arange(width - depth)).ravel()] = 0xFF  # These rows are never used.
         live = live[is_allowed]
         following = [responses[index] for index in live.tolist()]
+        if depth == 1:
+            before = [(response, response.begin_drafts()) for response in following]
         for response, token in zip(following, tokens[is_allowed].tolist(), strict=True):
             response.advance(token)
-        _fill(masks, following, rows[is_allowed].tolist())
-    for response, position in zip(responses, before, strict=True):
+        has_failed |= _fill(masks, following, rows[is_allowed].tolist())
+    for response, position in before:
         response.go_back(position)
+    return has_failed

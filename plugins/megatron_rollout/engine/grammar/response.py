@@ -26,6 +26,8 @@ class _Phase(enum.Enum):
 
 
 _FIRST_PHASE = {"none": _Phase.ANSWERING, "optional": _Phase.MAY_THINK, "open": _Phase.THINKING}
+#: A rollback discards the matcher's cached mask, and computing that again costs as much as copying so many tokens.
+_MAX_COPIED_TOKENS = 3000
 
 
 class Position(NamedTuple):
@@ -53,18 +55,18 @@ class ConstrainedResponse:
     Attributes:
         matcher: The matcher that gives the initial mask of the next token, or None if no grammar applies to that token.
         answer_matcher: The same once the answer has begun. Until it stops, its masks need no `complete`.
-        error: Why the grammar has failed, if it has.
+        error: Why the grammar has last failed, possibly after a draft token.
     """
 
     def __init__(self, params: SamplingParams, stop_ids: Collection[int], grammars: Grammars) -> None:
         self._stop_ids = stop_ids
         self._eos_token_ids = grammars.eos_token_ids
         self._budget = params.thinking_token_budget
-        self.error = ""
+        self.error = self._compile_error = ""
         try:
             compiled = grammars.check(params)
         except ValueError as error:  # It was evicted from the cache, and has failed the second time.
-            self.error = str(error)
+            self._compile_error = str(error)
             compiled = None
         self._vocabulary = grammars.vocabulary()
         self._close = self._vocabulary.tags.close.encode()
@@ -81,9 +83,12 @@ class ConstrainedResponse:
         self.matcher = None if phase is _Phase.ENDED or (self._is_thinking and self._waits) else state
         self.answer_matcher = state if self._is_answering else None
 
-    @property
-    def position(self) -> Position:
-        return Position(self._phase, self._state, self._matched, self._tail, self._thought)
+    def begin_drafts(self) -> Position:
+        """Return the position to which `go_back` returns after draft tokens. In a short answer, those go to a copy."""
+        position = Position(self._phase, self._state, self._matched, self._tail, self._thought)
+        if self.answer_matcher is not None and self._matched <= _MAX_COPIED_TOKENS:
+            self._enter(self._phase, self.answer_matcher.deep_copy())
+        return position
 
     def advance(self, token: int) -> None:
         """Append a token to the response."""
@@ -142,12 +147,13 @@ class ConstrainedResponse:
         `mask` comes from the `matcher`, or else allows every token. If the grammar has failed, it is set to allow
         nothing.
         """
-        state = self._state
+        state, error = self._state, self._compile_error
         if state is None and self._waits and self._is_answering:
-            self.error = "the response so far does not match"
+            error = "the response so far does not match"
         elif state is not None and state.is_stopped() and not state.is_accepting():
-            self.error = " ".join(state.get_error().replace("<non-verbose/>", "").split()) or "dead end"
-        if self.error:
+            error = " ".join(state.get_error().replace("<non-verbose/>", "").split()) or "dead end"
+        if error:
+            self.error = error
             _forbid_all(mask)
         elif self._is_thinking:
             self._complete_thought(mask)
