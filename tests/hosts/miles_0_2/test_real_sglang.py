@@ -2,7 +2,7 @@
 
 import pytest
 import sglang_servers
-from experiment import Experiment
+from experiment import QUICK, Experiment
 from framework_runs import LIMIT_S, forks, job_processes
 
 from tests.chaos.testbed.job import make_job
@@ -11,7 +11,7 @@ from tests.chaos.testbed.nodes import local_nodes
 pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
 STOPPED = 130
 SCRIPT = f"""{" ".join(sglang_servers.OPTIONS)} --rollout-num-gpus 2 --custom-rm-path experiment.reward --num-rollout 200
-    --mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1 --rollout-health-check-interval 1"""
+    {QUICK}"""
 
 
 def test_a_killed_server_is_replaced_within_the_launch_and_gets_the_weights(tmp_path, monkeypatch):
@@ -23,14 +23,7 @@ def test_a_killed_server_is_replaced_within_the_launch_and_gets_the_weights(tmp_
         with run.launched("", STOPPED):
             run.until(lambda: run.events("committed"))
             next(process for process in job_processes() if process.cmdline()[2:3] == ["sglang.launch_server"]).kill()
-            run.until(lambda: run.events("cell_restarted"))
-            (restart,) = run.events("cell_restarted")
-
-            def updates():
-                later = (event for event in run.events("refit") if event.seq > restart.seq)
-                return sum(event["ok"] for event in later if event["rollout_cell"] == restart["cell"])
-
-            run.until(lambda: updates() > 2)
+            run.until_replaced(updates=3)
             run.stop()
     assert len(run.events("run_started")) == 1
     run.check_nothing_is_lost(run.events()[-1]["saved"])

@@ -13,7 +13,7 @@ import httpx
 import psutil
 import pytest
 import torch
-from experiment import COLOCATED, SYNTHETIC, Experiment, weights
+from experiment import COLOCATED, QUICK, SYNTHETIC, Experiment, weights
 from framework_runs import LIMIT_S, PYTHON, forks, job_processes
 from interpreted_kernels import servers_python, use_interpreter
 from safetensors.torch import load_file
@@ -30,7 +30,6 @@ SCRIPT = f"--num-rollout {ROLLOUTS} --lr-decay-style cosine"
 KL = "--use-kl-loss --kl-loss-coef 0"
 TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"
 SERVERS = f"--rollout-backend megatron --rollout-python {PYTHON} --rollout-num-gpus 2"
-QUICK = "--mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1 --rollout-health-check-interval 1"
 ONE_STEP = "--global-batch-size 16 --use-dynamic-batch-size --max-tokens-per-gpu 256"
 
 
@@ -140,10 +139,7 @@ def test_the_servers_need_the_admin_token_and_a_killed_one_is_replaced_within_th
         url = f"http://127.0.0.1:{port_of(servers(run)[0])}/continue_generation"
         assert httpx.post(url, json={}, trust_env=False).status_code == 401
         servers(run)[0].kill()
-        run.until(lambda: run.events("cell_restarted"))
-        (restart,) = run.events("cell_restarted")
-        updated = lambda event: event.seq > restart.seq and event["rollout_cell"] == restart["cell"]  # noqa: E731
-        run.until(lambda: sum(event["ok"] for event in filter(updated, run.events("refit"))) > 1)
+        run.until_replaced(updates=2)
         run.stop()
     assert len(run.events("run_started")) == 1 and "never retrieved" not in run.log.read_text()
     run.check_nothing_is_lost(run.events()[-1]["saved"])

@@ -57,6 +57,8 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
 
 SYNTHETIC = f"--rollout-function-path {__name__}.generate_rollout"
 COLOCATED = f"--colocate --rollout-backend megatron --rollout-python {PYTHON} --heartbeat-misses 600"
+#: With these options, Miles v0.2.1 notices and replaces a dead server within seconds.
+QUICK = "--mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1 --rollout-health-check-interval 1"
 
 
 class Experiment:
@@ -96,6 +98,17 @@ class Experiment:
 
     def until(self, condition):
         wait_until(condition, self.driver, self.log, time.monotonic() + LIMIT_S)
+
+    def until_replaced(self, updates):
+        """Wait until one server has been replaced, and its replacement has got so many weight updates."""
+        self.until(lambda: self.events("cell_restarted"))
+        (restart,) = self.events("cell_restarted")
+
+        def count():
+            later = (event for event in self.events("refit") if event.seq > restart.seq)
+            return sum(event["ok"] for event in later if event["rollout_cell"] == restart["cell"])
+
+        self.until(lambda: count() >= updates)
 
     @contextlib.contextmanager
     def held_in(self, rollout):

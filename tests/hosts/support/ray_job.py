@@ -5,7 +5,6 @@ python -I ray_job.py SETTINGS.json ARGUMENT...
 
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -16,8 +15,10 @@ def main(settings_file, *words):
     runtime = next(word for word in words if word.startswith("--runtime-env-json=")).partition("=")[2]
     variables = json.loads(runtime)["env_vars"] | settings["variables"]
     del variables["PYTHONPATH"]  # It names the image's Megatron.
-    is_placed = re.compile(r"/root/(?!.*\.py$)").match  # The checkout with train.py may really be there.
-    command = [word.replace("/root/", settings["root"], bool(is_placed(word))) for word in words]
+    placed = {
+        word for word in words if word.startswith("/root/") and not word.endswith(".py")
+    }  # train.py may be there.
+    command = [word.replace("/root/", settings["root"], 1) if word in placed else word for word in words]
     command = [*command[command.index("--") + 1 :], *settings["options"]]
     command += settings["engine_options"]["megatron" if "--rollout-backend" in command else "sglang"]
     logs = Path(os.environ["RAY_TMPDIR"], "ray/session_latest/logs")
