@@ -13,7 +13,9 @@ The command fails if, in any schedule, this checkout:
 
 It lists those schedules, and counts the ended runs by their cause.
 
-A release runs in its own simulation if that draws the same schedules, and otherwise in this checkout's.
+A release runs in its own simulation if that draws the same schedules, and otherwise in this checkout's. Either way,
+this checkout's `user_runs.py` injects the faults and counts the rollouts. A timed hang waits for the same phase of its
+cell's work in every release.
 """
 
 from __future__ import annotations
@@ -34,14 +36,16 @@ from typing import Any
 from benchmarks.result_file import update_json
 
 ROOT = Path(__file__).parents[2]
-SIMULATION = Path("tests/fast/support/simulation")
-sys.path.insert(0, str(ROOT / SIMULATION.parent))
+#: The simulation, and the modules beside it that it imports.
+SUPPORT = Path("tests/fast/support")
+PLAYER = ROOT / SUPPORT / "simulation/user_runs.py"
+sys.path.insert(0, str(ROOT / SUPPORT))
 
 #: The commit of 0.7.0. A clone may lack the tags.
 LAST_RELEASE = "51cce94c"
 #: The directories whose code decides a schedule's result.
 PACKAGES = "trainer_hooks", "plugins"
-SOURCES = *PACKAGES, str(SIMULATION)
+SOURCES = *PACKAGES, str(SUPPORT)
 #: A schedule is listed if it trains less than this fraction of the baseline's rollouts.
 LEAST_FRACTION = 0.9
 #: A schedule takes about half a second. This many seconds for each, and ten more for the imports, mean that one hangs.
@@ -79,15 +83,15 @@ def checkout_of(source: str, scratch: Path) -> Path:
     return directory
 
 
-def simulation_for(checkout: Path) -> Path:
-    """Return the directory of the simulation in which a checkout runs."""
-    ours, theirs = (root / SIMULATION / "user_plans.py" for root in (ROOT, checkout))
-    return (theirs if theirs.exists() and theirs.read_bytes() == ours.read_bytes() else ours).parent
+def support_for(checkout: Path) -> Path:
+    """Return the directory that holds the simulation in which a checkout runs."""
+    ours, theirs = (root / SUPPORT / "simulation/user_plans.py" for root in (ROOT, checkout))
+    return (checkout if theirs.exists() and theirs.read_bytes() == ours.read_bytes() else ROOT) / SUPPORT
 
 
 def digest_of(checkout: Path) -> str:
-    folders = *(checkout / package for package in PACKAGES), simulation_for(checkout)
-    files = [path for folder in folders for path in sorted(folder.rglob("*.py"))]
+    folders = *(checkout / package for package in PACKAGES), support_for(checkout)
+    files = [PLAYER, *(path for folder in folders for path in sorted(folder.rglob("*.py")))]
     return hashlib.blake2b(b"".join(path.read_bytes() for path in files), digest_size=8).hexdigest()
 
 
@@ -101,10 +105,10 @@ def results_of(checkout: Path, schedules: Sequence[str], cache: Path) -> list[Re
 
     known = read()
     if missing := [schedule for schedule in schedules if schedule not in known]:
-        paths = os.pathsep.join(map(str, (checkout, checkout / "plugins", simulation_for(checkout).parent)))
+        paths = os.pathsep.join(map(str, (checkout, checkout / "plugins", support_for(checkout))))
         with stored.open("a") as output:
             subprocess.run(
-                [sys.executable, "-m", "simulation.user_runs"],
+                [sys.executable, "-P", PLAYER],
                 input="\n".join(missing).encode(),
                 stdout=output,
                 cwd=checkout,

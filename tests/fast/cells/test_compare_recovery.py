@@ -82,3 +82,17 @@ def test_a_crash_in_every_start_over_fails_the_comparison(tmp_path):
     bug = "frameworks/checkpoints/resume.py", "set_aside = lambda: None"
     failing = compare_with_a_bug(tmp_path, *bug, "--schedules 20")["failing_seeds"]
     assert failing and all("TypeError" in violation for violation in failing.values())
+
+
+def test_an_extracted_revision_has_what_its_simulation_imports(tmp_path):
+    checkout = compare_recovery.checkout_of("HEAD", tmp_path)
+    assert (checkout / compare_recovery.SUPPORT / "fake_framework.py").exists()
+
+
+@pytest.mark.slow
+def test_the_last_release_and_a_commit_meet_a_hang_in_the_same_call():
+    """The clock alone put this schedule's first hang into the step of one release and into the save of the other."""
+    options = ["--candidate", "HEAD", "--schedules", "1", "--first-seed", "60423742"]
+    done = subprocess.run([sys.executable, compare_recovery.__file__, *options], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert json.loads(done.stdout)["rollouts"] > 30

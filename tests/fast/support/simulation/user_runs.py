@@ -3,6 +3,8 @@
     python -m simulation.user_runs < SCHEDULES
 
 That reads one JSON line with a seed and a plan per schedule, and prints one with its result.
+
+`compare_recovery.py` runs this file over each release's own simulation, so it may use only what all of those have.
 """
 
 import contextlib
@@ -19,7 +21,7 @@ from unittest import mock
 
 import ray
 
-from simulation import cluster, kernel, patching, ranks
+from simulation import cluster, faults, kernel, patching, ranks, servers
 from simulation.launcher import fatal_loss, save_live_state
 from simulation.plan import Fault, Plan
 from simulation.stall_rules import is_last_resort
@@ -38,6 +40,8 @@ _UNQUIET_S = 300.0
 _POLL_S = 15.0
 #: A step has about this many micro-batches, unless they would then be shorter than a minute.
 _MICRO_BATCHES = 15
+#: The phases in which a rank hangs, and their weights.
+HANGING_PHASES = {"train": 4, "save": 1, "refit": 1}
 
 
 class UserWorld(World):
@@ -95,7 +99,31 @@ class UserWorld(World):
         """Inject a fault with random choices of its own, so that it is the same in every release."""
         self._disturbed_at = kernel.now()
         with mock.patch.object(self.kernel, "rng", random.Random(fault.target)):
-            super()._inject(fault)
+            if fault.kind != "hang":
+                super()._inject(fault)
+            elif state := faults._victim(self, fault):
+                (phase,) = random.Random(fault.delay_s).choices(list(HANGING_PHASES), list(HANGING_PHASES.values()))
+                self._hang_in(phase, self.kernel.rng.choice(state.workers).actor)
+
+    def _hang_in(self, phase, rank):
+        """Let a rank hang when it next enters a phase.
+
+        The phases' timeouts differ by up to an hour. If the clock chose the phase, a release that is a few seconds
+        ahead would get another fault.
+        """
+        enter = rank.phase
+
+        @contextlib.contextmanager
+        def enter_or_hang(name):
+            with enter(name):
+                if name == phase:
+                    self.rules.harm(rank.cell_state)
+                    self._disturbed_at = kernel.now()
+                    self.kernel.end_doze()
+                    kernel.sleep(None)
+                yield
+
+        rank.phase = enter_or_hang
 
     def _repair(self):
         return True
@@ -126,6 +154,28 @@ class _RayWithRarePolls:
         return getattr(ray, name)
 
 
+@contextlib.contextmanager
+def _probes_in_the_background(world):
+    """Let the answer to a probe wake the servers' supervisor, as that of a real server does.
+
+    It would otherwise wait for the next rare poll, and the order of threads would decide if an update takes 10 s longer.
+    """
+    probe = servers.Server.probe
+
+    def launcher(model, layout, background):
+        world.servers.background = background
+        return world.servers
+
+    def probe_in_the_background(server, with_version):
+        return server._servers.background(probe(server, with_version).result)
+
+    with (
+        mock.patch.object(service, "ActorLauncher", launcher),
+        mock.patch.object(servers.Server, "probe", probe_in_the_background),
+    ):
+        yield
+
+
 class _Ended(Exception):
     """Stops the kernel, because nobody starts the run again."""
 
@@ -144,6 +194,7 @@ def play(seed, plan, show=None):
         stack.enter_context(mock.patch.object(service, "_ROUND_S", _POLL_S))
         stack.enter_context(mock.patch.object(pool, "_POLL_S", _POLL_S))
         patching.world = world = UserWorld(seed, root, plan)
+        stack.enter_context(_probes_in_the_background(world))
         try:
             world.launch()
             world.kernel.run(plan.watched_s)
@@ -193,8 +244,8 @@ def main():
     with patching.simulated():
         for line in sys.stdin:
             schedule = json.loads(line)
-            faults = tuple(Fault(**fault) for fault in schedule["plan"]["faults"])
-            result = play(schedule["seed"], Plan(**schedule["plan"] | {"faults": faults}))
+            planned = tuple(Fault(**fault) for fault in schedule["plan"]["faults"])
+            result = play(schedule["seed"], Plan(**schedule["plan"] | {"faults": planned}))
             print(json.dumps({"schedule": line.strip(), **result}), flush=True)
 
 
