@@ -21,6 +21,7 @@ from tests.chaos.testbed.job import options
 from tests.image.draft_checks import by_model
 from trainer_hooks.frameworks.slime_0_4.draft_model import target_only
 
+pytestmark = pytest.mark.only("slime")
 UPDATES = {
     "tensor": ("UpdateWeightsFromTensorReqInput", [[""]]),
     "distributed": ("UpdateWeightsFromDistributedReqInput", [["name"], [torch.float32], [[1]], "group"]),
