@@ -23,8 +23,8 @@ from megatron_rollout.engine.grammar import constraints, response
 from megatron_rollout.engine.grammar.compiler import Grammars
 from megatron_rollout.types import SamplingParams
 
-REQUESTS, DRAFTS, ROUNDS = 256, 3, 9
-LENGTHS = 100, 2_000, 4_000, 32_000
+REQUESTS, DRAFTS, ROUNDS = 256, 3, 7
+LENGTHS = 100, 450, 2_000, 32_000
 _SCHEMA = {"type": "object", "properties": {"a": {"type": "string"}}, "required": ["a"]}
 #: Each grammar, and the text after which it allows words.
 GRAMMARS = {

@@ -27,7 +27,7 @@ class _Phase(enum.Enum):
 
 _FIRST_PHASE = {"none": _Phase.ANSWERING, "optional": _Phase.MAY_THINK, "open": _Phase.THINKING}
 #: A rollback discards the matcher's cached mask, and computing that again costs as much as copying so many tokens.
-_MAX_COPIED_TOKENS = 3000
+_MAX_COPIED_TOKENS = 500
 
 
 class Position(NamedTuple):
