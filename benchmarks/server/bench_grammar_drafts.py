@@ -24,7 +24,7 @@ from megatron_rollout.engine.grammar.compiler import Grammars
 from megatron_rollout.types import SamplingParams
 
 REQUESTS, DRAFTS, ROUNDS = 256, 3, 7
-LENGTHS = 100, 450, 2_000, 32_000
+LENGTHS = 100, 900, 2_000, 32_000
 _SCHEMA = {"type": "object", "properties": {"a": {"type": "string"}}, "required": ["a"]}
 #: Each grammar, and the text after which it allows words.
 GRAMMARS = {
@@ -36,11 +36,11 @@ _MAX_COPIED_TOKENS = {"chosen": response._MAX_COPIED_TOKENS, "copy": math.inf, "
 
 def step_s(responses: list[response.ConstrainedResponse], masks: np.ndarray, drafts: np.ndarray) -> float:
     """Return the CPU time of a step's masks. An untimed step before it leaves the matchers as every step finds them."""
-    width = drafts.shape[1] + 1
+    width, threads = drafts.shape[1] + 1, constraints._threads_for(responses)
     for _ in range(2):
         began = time.process_time()
-        constraints._fill(masks, responses, list(range(0, REQUESTS * width, width)))
-        constraints._fill_after_drafts(masks, responses, drafts)
+        constraints._fill(masks, responses, list(range(0, REQUESTS * width, width)), threads)
+        constraints._fill_after_drafts(masks, responses, drafts, threads)
     return time.process_time() - began
 
 

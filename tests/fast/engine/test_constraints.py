@@ -51,11 +51,11 @@ def _allowed_after_rejected_drafts(grammar, drafts, written):
     grammars = compiler.Grammars(tokenizer := chat_tokenizer(), VOCAB, [EOS])
     answer = response.ConstrainedResponse(SamplingParams(grammar=grammar), [EOS], grammars)
     masks = np.empty((len(drafts) + 1, grammars.mask_bytes), np.uint8)
-    constraints._fill(masks, [answer], [0])
-    has_failed = constraints._fill_after_drafts(masks, [answer], np.array([tokenizer.encode(drafts)]))
+    constraints._fill(masks, [answer], [0], threads=1)
+    has_failed = constraints._fill_after_drafts(masks, [answer], np.array([tokenizer.encode(drafts)]), threads=1)
     for token in tokenizer.encode(written):
         answer.advance(token)
-    constraints._fill(masks, [answer], [0])
+    constraints._fill(masks, [answer], [0], threads=1)
     return set(tokenizer.decode(np.unpackbits(masks[0], bitorder="little").nonzero()[0].tolist())), has_failed
 
 
@@ -69,6 +69,15 @@ def test_rejected_drafts_leave_no_mask_behind(monkeypatch, max_copied):
 def test_a_rejected_draft_that_leads_to_a_dead_end_does_not_fail_the_response():
     grammar = 'start: "a" endless | "bc"\nendless: endless "a"'
     assert _allowed_after_rejected_drafts(grammar, "a", "b") == ({"c"}, True)
+
+
+@pytest.mark.parametrize(("patterns", "threads"), [("aaaa", 1), ("abab", 2), ("abcd", 3), ("", 1)])
+def test_each_grammar_gets_at_most_one_thread(monkeypatch, patterns, threads):
+    monkeypatch.setattr(constraints.os, "sched_getaffinity", lambda _: range(3))
+    grammars = compiler.Grammars(chat_tokenizer(), VOCAB, [EOS])
+    budget = SamplingParams(reasoning_state="open", thinking_token_budget=1)
+    requests = [budget, *(SamplingParams(regex=pattern) for pattern in patterns)]
+    assert constraints._threads_for([response.ConstrainedResponse(one, [EOS], grammars) for one in requests]) == threads
 
 
 def _ends(rank, world, checkpoint):

@@ -26,12 +26,20 @@ from megatron_rollout.runtime.device import device, on_gpu, to_device, to_host
 if TYPE_CHECKING:
     from llguidance import LLExecutor
 
+_MAX_THREADS = 8
+
 
 @functools.cache
-def _executor() -> LLExecutor:
+def _executor(threads: int) -> LLExecutor:
     from llguidance import LLExecutor
 
-    return LLExecutor(min(8, len(os.sched_getaffinity(0))))
+    return LLExecutor(threads)
+
+
+def _threads_for(responses: list[ConstrainedResponse]) -> int:
+    """Return how many threads compute these masks. The matchers of one grammar share a lock, so one thread serves them."""
+    grammars = len({response.grammar for response in responses} - {None})
+    return max(1, min(grammars, _MAX_THREADS, len(os.sched_getaffinity(0))))
 
 
 class _Constrained(NamedTuple):
@@ -40,6 +48,7 @@ class _Constrained(NamedTuple):
     step: Launched
     places: list[int]
     responses: list[ConstrainedResponse]
+    threads: int
 
 
 class Constraints:
@@ -107,20 +116,23 @@ class Constraints:
         """Find the step's constrained samples, and forget those that no longer run."""
         places = [place for place, key in enumerate(step.ids) if key in self._running]
         self._running = {step.ids[place]: self._running[step.ids[place]] for place in places}
-        return _Constrained(step, places, [response for response in self._running.values() if response])
+        responses = [response for response in self._running.values() if response]
+        return _Constrained(step, places, responses, _threads_for(responses))
 
     def _compute(self, rows: _Constrained, decoding: int, masks: np.ndarray) -> None:
         """Fill `masks` for these samples, of which the first `decoding` have a row for each draft token too.
 
         It fills every sample's first row, then the rows after one draft token, and so on.
         """
-        step, places, responses = rows
+        step, places, responses, threads = rows
         width = step.batch.width
-        has_failed = _fill(masks, responses, [*range(0, decoding * width, width), *range(decoding * width, len(masks))])
+        first_rows = [*range(0, decoding * width, width), *range(decoding * width, len(masks))]
+        has_failed = _fill(masks, responses, first_rows, threads)
         if decoding and width > 1:
             assert self._drafts is not None
             self._drafts[1].synchronize()
-            has_failed |= _fill_after_drafts(masks, responses[:decoding], self._drafts[0].numpy()[places[:decoding]])
+            drafts = self._drafts[0].numpy()[places[:decoding]]
+            has_failed |= _fill_after_drafts(masks, responses[:decoding], drafts, threads)
         if has_failed:
             for place, response in zip(places, responses, strict=True):
                 step.samples[place].grammar_error = response.error
@@ -128,7 +140,7 @@ class Constraints:
 
 def _follow(rows: _Constrained) -> None:
     """Wait for an earlier step, whether or not the engine has collected it, and advance the grammars by its tokens."""
-    step, places, responses = rows
+    step, places, responses, _ = rows
     if step.draws is None:
         return
     step.done.synchronize()
@@ -143,12 +155,12 @@ def _follow(rows: _Constrained) -> None:
             by_id[key].advance(tokens[row])
 
 
-def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[int]) -> bool:
+def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[int], threads: int) -> bool:
     """Write the mask of each response's next token into its row of `masks`, and return whether a grammar has failed."""
     from llguidance.numpy import fill_next_token_bitmask_par
 
     if matchers := [(response.matcher, row) for response, row in zip(responses, rows, strict=True) if response.matcher]:
-        fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
+        fill_next_token_bitmask_par(_executor(threads), matchers, masks.view(np.int32))
     if len(matchers) < len(rows):
         masks[[row for response, row in zip(responses, rows, strict=True) if response.matcher is None]] = 0xFF
     data, size, has_failed = masks.reshape(-1).data, masks.shape[1], False
@@ -159,7 +171,9 @@ def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[in
     return has_failed
 
 
-def _fill_after_drafts(masks: np.ndarray, responses: list[ConstrainedResponse], drafts: np.ndarray) -> bool:
+def _fill_after_drafts(
+    masks: np.ndarray, responses: list[ConstrainedResponse], drafts: np.ndarray, threads: int
+) -> bool:
     """Do the same for the masks that follow the draft tokens [responses, drafts]. The responses stay where they were."""
     width, has_failed = drafts.shape[1] + 1, False
     before: list[tuple[ConstrainedResponse, Position]] = []
@@ -174,7 +188,7 @@ def _fill_after_drafts(masks: np.ndarray, responses: list[ConstrainedResponse], 
             before = [(response, response.begin_drafts()) for response in following]
         for response, token in zip(following, tokens[is_allowed].tolist(), strict=True):
             response.advance(token)
-        has_failed |= _fill(masks, following, rows[is_allowed].tolist())
+        has_failed |= _fill(masks, following, rows[is_allowed].tolist(), threads)
     for response, position in before:
         response.go_back(position)
     return has_failed

@@ -27,7 +27,7 @@ class _Phase(enum.Enum):
 
 _FIRST_PHASE = {"none": _Phase.ANSWERING, "optional": _Phase.MAY_THINK, "open": _Phase.THINKING}
 #: A rollback discards the matcher's cached mask, and computing that again costs as much as copying so many tokens.
-_MAX_COPIED_TOKENS = 500
+_MAX_COPIED_TOKENS = 1000
 
 
 class Position(NamedTuple):
@@ -53,6 +53,7 @@ class ConstrainedResponse:
     `advance` and `complete` run for every token of every constrained sample, so their common cases allocate nothing.
 
     Attributes:
+        grammar: The compiled grammar, which all responses with the same one share, or None.
         matcher: The matcher that gives the initial mask of the next token, or None if no grammar applies to that token.
         answer_matcher: The same once the answer has begun. Until it stops, its masks need no `complete`.
         error: Why the grammar has last failed, possibly after a draft token.
@@ -70,6 +71,7 @@ class ConstrainedResponse:
             compiled = None
         self._vocabulary = grammars.vocabulary()
         self._close = self._vocabulary.tags.close.encode()
+        self.grammar = compiled
         self._start = compiled and compiled.deep_copy()
         #: Whether the grammar applies only to the answer.
         self._waits = compiled is not None and not grammars.covers_thought(params)
