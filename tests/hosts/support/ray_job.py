@@ -15,9 +15,8 @@ def main(settings_file, *words):
     runtime = next(word for word in words if word.startswith("--runtime-env-json=")).partition("=")[2]
     variables = json.loads(runtime)["env_vars"] | settings["variables"]
     del variables["PYTHONPATH"]  # It names the image's Megatron.
-    placed = {
-        word for word in words if word.startswith("/root/") and not word.endswith(".py")
-    }  # train.py may be there.
+    # The checkout with train.py may really be in /root.
+    placed = {word for word in words if word.startswith("/root/") and not word.endswith(".py")}
     command = [word.replace("/root/", settings["root"], 1) if word in placed else word for word in words]
     command = [*command[command.index("--") + 1 :], *settings["options"]]
     command += settings["engine_options"]["megatron" if "--rollout-backend" in command else "sglang"]
