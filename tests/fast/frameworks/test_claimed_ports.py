@@ -1,5 +1,6 @@
 """A job does not choose the port of another job's starting server."""
 
+import asyncio
 import errno
 import socket
 import subprocess
@@ -10,6 +11,7 @@ import pytest
 
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.frameworks.servers import port_claims
+from trainer_hooks.frameworks.servers.port_claims import hold_free_port
 
 CLAIM = f"from {port_claims.__name__} import claim_free_port as c; print(c(int, {{}}), flush=True); input()"
 
@@ -58,3 +60,15 @@ def test_without_abstract_sockets_the_frameworks_choice_stands(monkeypatch):
     monkeypatch.setattr(port_claims, "sys", SimpleNamespace(platform="darwin"))
     assert port_claims.claim_free_port(lambda start: start + 5, 17000) == 17005
     assert not port_claims._claims
+
+
+def test_a_held_port_is_taken_until_its_server_binds_it():
+    port = hold_free_port()
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(("127.0.0.1", port))
+
+    async def serve():
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", port):
+            socket.create_connection(("127.0.0.1", port), timeout=60).close()
+
+    asyncio.run(serve())

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
-from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.miles_0_2.rules import NEEDS_OUR_CELLS, SEVERAL_CELLS
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR, raise_if
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, rule_problems
+from trainer_hooks.frameworks.servers.port_claims import hold_free_port
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
 logger = logging.getLogger(__name__)
@@ -58,8 +58,7 @@ def select_features(args: Namespace) -> None:
         components = {name: None for name in components if name not in _OF_SERVERS}
     args.use_fault_tolerance, args.ft_components = bool(components), list(components) or None
     if components and not given and args.api_server_port is None:  # Another job on this node may have Miles' default.
-        with bind_socket("127.0.0.1") as free:
-            args.api_server_port = free.getsockname()[1]
+        args.api_server_port = hold_free_port()
 
 
 def _can_replace_servers(args: Namespace) -> bool:

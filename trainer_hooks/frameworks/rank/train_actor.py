@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -41,6 +40,7 @@ from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
+from trainer_hooks.frameworks.servers.port_claims import hold_free_port
 from trainer_hooks.frameworks.stored_batch import without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 from trainer_hooks.samples.zero_advantages import means_of_trained
@@ -91,10 +91,7 @@ class FrameworkRank(StatefulRank):
     def _get_current_node_ip_and_free_port(self, start_port: int = 0) -> tuple[str, int]:
         """Reserve the cell's rendezvous port. The framework only looks for a free one, so cells could pick the same."""
         address, _ = super()._get_current_node_ip_and_free_port(start_port)  # type: ignore[misc]
-        self._reserved_port = socket.socket()
-        self._reserved_port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # torch's store can still bind it.
-        self._reserved_port.bind(("", 0))
-        return address, self._reserved_port.getsockname()[1]
+        return address, hold_free_port()
 
     def init(self, args: Namespace, role: str, **options: Any) -> int:
         """Initialize the framework's actor and prepare it for cross-cell training."""

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable
 
 _claims: dict[int, socket.socket] = {}
+_held: list[socket.socket] = []
 
 
 def claim_free_port(first_free: Callable[[int], int], start: int, count: int = 1) -> int:
@@ -31,6 +32,17 @@ def claim_free_port(first_free: Callable[[int], int], start: int, count: int = 1
                 break
         else:
             return first
+
+
+def hold_free_port() -> int:
+    """Return a port that the kernel gives to no other socket until this process exits.
+
+    A server that names the port can still bind it with SO_REUSEADDR, as uvicorn and torch's store do.
+    """
+    _held.append(holder := socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("", 0))
+    return int(holder.getsockname()[1])
 
 
 def _claim(port: int) -> bool:
