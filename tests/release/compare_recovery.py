@@ -41,8 +41,8 @@ SUPPORT = Path("tests/fast/support")
 PLAYER = ROOT / SUPPORT / "simulation/user_runs.py"
 sys.path.insert(0, str(ROOT / SUPPORT))
 
-#: The commit of 0.7.0. A clone may lack the tags.
-LAST_RELEASE = "51cce94c"
+#: The commit of 0.8.0. A clone may lack the tags.
+LAST_RELEASE = "86a5b206"
 #: The directories whose code decides a schedule's result.
 PACKAGES = "trainer_hooks", "plugins"
 SOURCES = *PACKAGES, str(SUPPORT)
