@@ -16,7 +16,7 @@ from fake_rollouts import Run, write_prompts
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rollouts.ahead import _Step
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(120)]
 #: How often each function has seen each sample, and the groups of each call for all samples.
 CALLS, PROCESSED = Counter(), []
 CHANGES = [

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import logging
 import random
 import shutil
 import zlib
@@ -13,7 +12,7 @@ import pytest
 import torch
 import transformers
 from fake_rollouts import Servers
-from framework_modules import data_source_module, framework_module
+from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
 from moe_job import make_moe_job
 from test_true_on_policy import INTERPRETED, interpreted_servers  # noqa: F401
@@ -23,7 +22,7 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = pytest.mark.timeout(2 * LIMIT_S)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
 CONTEXT = 20
 
 
@@ -71,14 +70,6 @@ async def reward_that_marks_one_aborted(args, sample):
 
 def has_verdicts(args, group):
     return all(sample.status != sample.Status.ABORTED for sample in group)
-
-
-class SourceThatKeepsWarnings(data_source_module().RolloutDataSourceWithBuffer):
-    """The testbed does not pass on the output of the rollout manager."""
-
-    def __init__(self, args):
-        logging.getLogger("trainer_hooks").addHandler(logging.FileHandler(Path(args.output_dir).parent / "warnings"))
-        super().__init__(args)
 
 
 def train(directory, options, python=PYTHON):
@@ -134,7 +125,7 @@ def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_
         --sglang-context-length {CONTEXT} --sglang-max-total-tokens 256 --micro-batch-size 4 --save {tmp_path}/saved
         --save-interval 1 --save-hf {tmp_path}/hf-{{rollout_id}} --override-opt_param-scheduler
         --save-debug-rollout-data {tmp_path}/samples-{{rollout_id}}.pt
-        --data-source-path {__name__}.SourceThatKeepsWarnings"""
+        --data-source-path kept_warnings.SourceThatKeepsWarnings"""
     events = train(tmp_path, options)
     assert "but the KV caches hold" in (tmp_path / "warnings").read_text()
     aborted = int((tmp_path / "run/aborted").read_text())

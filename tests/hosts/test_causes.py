@@ -15,7 +15,7 @@ from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
 
 #: Without this, Miles' loss gives the samples of a NaN reward's group no advantage, and trains on.
 SPREADS_NAN = ["--normalize-advantages"] * (FRAMEWORK == "miles")

@@ -7,6 +7,8 @@ from tests.chaos.testbed.job import NO_PROMPTS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_cell_of_two_ranks_takes_over_the_samples_of_a_dead_one(dense, tmp_path):

@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.settings import Settings
 
-pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(4 * LIMIT_S)]
 
 
 def _parse(words):

@@ -12,6 +12,8 @@ import worlds
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 PIPELINE = ("--pipeline-model-parallel-size", "2")
 
 

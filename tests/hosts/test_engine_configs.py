@@ -23,6 +23,8 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 ROOT = Path(__file__).parents[2]
 #: The server's options for layout and memory. The benchmark gets the same values.
 PLACE = ("tp_size", "pp_size", "attention_dp", "dp_size", "nnodes", "mem_fraction_static", "max_total_tokens")

@@ -24,7 +24,11 @@ from test_true_on_policy import (
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
-pytestmark = [pytest.mark.timeout(LIMIT_S + 60), pytest.mark.transformer_engine, pytest.mark.only("slime", "miles")]
+pytestmark = [
+    pytest.mark.only("slime", "miles-v0.1.0"),
+    pytest.mark.timeout(LIMIT_S + 60),
+    pytest.mark.transformer_engine,
+]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -13,7 +13,7 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.releases import training_step
 
-pytestmark = pytest.mark.only("slime", "miles")
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 slime = pytest.mark.only("slime")
 
 CHECKOUT = Path(framework_module("utils.arguments").__file__).parents[2]

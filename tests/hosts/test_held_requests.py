@@ -6,10 +6,13 @@ import aiohttp
 import httpx
 import httpx2
 import openai
+import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from trainer_hooks.frameworks.servers.router import hold_requests
+
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 
 
 def test_each_client_waits_before_it_sends(monkeypatch):

@@ -15,12 +15,13 @@ from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 #: The timeout then no longer grows to three attempts, so two failures reach it.
 _HASTE = "from trainer_hooks.cells import recovery_deadline\nrecovery_deadline.SLOWEST = 0\n"
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_the_run_restarts_from_its_last_trained_rollout(tmp_path, monkeypatch):
     job, log, script = make_job(tmp_path / "job", rollouts=4), tmp_path / "log", tmp_path / "train.py"

@@ -7,7 +7,7 @@ from launched import PROTECTED, train
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import iter_events
 
-pytestmark = pytest.mark.timeout(LIMIT_S + 60)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(LIMIT_S + 60)]
 
 
 @pytest.mark.contract

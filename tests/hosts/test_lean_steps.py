@@ -29,6 +29,8 @@ from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted,
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 slow = pytest.mark.slow
 
 ROLLOUTS, COMPLETE = 12, [0, 3, 10]

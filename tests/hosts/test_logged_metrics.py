@@ -13,6 +13,8 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 ROLLOUTS, GROUPS, ANSWERS = 2, 4, 3
 COMMON = f"""--rollout-batch-size {GROUPS} --n-samples-per-prompt {ANSWERS} --global-batch-size {GROUPS * ANSWERS}
     --log-multi-turn --rollout-max-response-len 30 --use-tis"""

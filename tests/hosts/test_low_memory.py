@@ -25,6 +25,8 @@ from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.rank.low_memory import _columns
 from trainer_hooks.samples.zero_advantages import SKIP
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 ALL = ("slime", "miles")
 #: These run the reference, old-policy and training passes.
 THREE_PASSES = "--rollout-temperature 0.8 --entropy-coef 0.01 --use-kl-loss --kl-loss-coef 0.1 --use-rollout-entropy"

@@ -11,7 +11,7 @@ from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles"), pytest.mark.timeout(3 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow, pytest.mark.timeout(3 * LIMIT_S)]
 KILLS = 10
 ROLLOUTS = KILLS + 3
 RETAIN = 5

@@ -25,7 +25,7 @@ from trainer_hooks.frameworks.checkpoints import open_samples
 from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(120)]
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
 CHANGES = ["--n-samples-per-prompt 8", "--rollout-top-p 0.95", "--prompt-data {other}"]
 #: The changes that samples show without a digest. Only slime records anything for top-p.

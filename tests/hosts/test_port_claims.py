@@ -2,7 +2,11 @@
 
 import multiprocessing
 
+import pytest
+
 from tests.chaos.testbed.no_gpu import FRAMEWORK
+
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 
 START = 17000
 

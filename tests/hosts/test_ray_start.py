@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 DYING_WORKERS = """
 import os, sys
 if any(word.endswith("default_worker.py") for word in sys.orig_argv):

@@ -4,6 +4,7 @@ import argparse
 import dataclasses
 import sys
 
+import pytest
 import scripts
 import torch
 from framework_modules import framework_module
@@ -14,6 +15,8 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.compare import cli
 from trainer_hooks.compare.planning import comparison_of
 from trainer_hooks.frameworks.launcher.launch import install
+
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 
 SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-gpus-per-node 8 --rollout-num-gpus 32
     --rollout-num-gpus-per-engine 4 --sglang-enable-dp-attention --sglang-dp-size 2 --sglang-mem-fraction-static 0.7

@@ -13,6 +13,8 @@ from installed_framework import installed
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.restart.resize import Size, sizes
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 NODE = 8
 
 

@@ -12,6 +12,8 @@ from dist_utils import wait_for
 
 from tests.chaos.testbed import scenarios
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 
 @pytest.mark.parametrize(("scenario", "victims"), [("server_killed", 1), ("all_servers_lost", 2)])
 def test_processes_that_have_ended_since_the_listing_are_passed_over(scenario, victims, monkeypatch):

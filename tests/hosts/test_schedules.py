@@ -22,6 +22,8 @@ from trainer_hooks.frameworks.option_view import Options as ViewedOptions
 from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples, filler_rows, with_filler, without_filler_reward
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 #: The frameworks estimate FLOPs from these.
 MODEL = dict(
     hidden_size=64, num_attention_heads=4, num_query_groups=4, vocab_size=100, kv_channels=16, num_layers=2,

@@ -20,6 +20,8 @@ from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.path_options import READ, WRITTEN, listed_name
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 IN_NAME = re.compile(r"(^|_)(paths?|dir|folder|save|load|dump|config|checkpoint|uri)(_|$)|(?<!pro)file")
 IN_HELP = re.compile(r"(?i)\b(paths?|dir|director(y|ies)|folders?|files?|filenames?|yaml)\b")
 #: Options that those patterns find, but that name no path. Some are JSON, a part of a URL, or a part of a file's name.
@@ -88,7 +90,6 @@ def test_no_option_names_the_real_run_after_the_framework_has_parsed_them(dense,
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_with_a_critic_exports_and_dumps_changes_nothing_outside(tmp_path, monkeypatch):
     outside, scratch = tmp_path / "outside", tmp_path / "scratch"

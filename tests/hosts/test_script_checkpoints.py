@@ -19,6 +19,8 @@ from framework_modules import framework_module
 from scripts import alone, starts, submitted
 from test_kept_checkpoints import saving_runs  # noqa: F401
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 CHECKOUT = Path(framework_module("utils").__path__[0]).parents[1]
 
 
@@ -61,7 +63,6 @@ def shortened(options):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(1200)
 def test_every_script_keeps_its_checkpoints(tmp_path, saving_runs):  # noqa: F811
     framework_module("utils.external_utils.command_utils")

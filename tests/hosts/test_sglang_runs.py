@@ -29,7 +29,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = pytest.mark.timeout(2 * LIMIT_S)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
 EOS = 1
 SGLANG = " ".join(sglang_servers.OPTIONS)
 #: A stopped process is noticed within a minute instead of five. As by default, a server's silence, which counts from its
@@ -134,7 +134,6 @@ def test_killed_and_frozen_servers_are_replaced(dense, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles")
 @pytest.mark.parametrize("update", ["", "--colocate"], ids=["broadcast", "colocated"])
 def test_deaths_in_weight_updates_and_each_process_killed_and_stopped(dense, tmp_path, update):
     """slime repeats an update that has failed. Miles' SGLang cannot begin one twice, so that run restarts instead."""
@@ -155,7 +154,6 @@ def test_deaths_in_weight_updates_and_each_process_killed_and_stopped(dense, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles")
 def test_responses_that_run_ahead_end_at_their_end_also_after_a_resume(dense, tmp_path):
     """Responses of 24 tokens have quotas of 8. SGLang says `length` if the last token of a quota is the EOS."""
     more = f"""{SGLANG} {IMPATIENT} --max-rollouts-ahead 2 --use-tis --lr 1e-3 --n-samples-per-prompt 16

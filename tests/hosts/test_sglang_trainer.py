@@ -21,7 +21,7 @@ from tests.chaos.testbed.train_host import WORDS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = pytest.mark.timeout(2 * LIMIT_S)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
 SERVERS = 3
 #: A server that dies in an update counts as dead only after the retries, so that fault comes before the long ones.
 FAULTS = [
@@ -117,7 +117,6 @@ def largest_logprob_difference(directory):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles")
 @pytest.mark.parametrize("operator", [FAULTS], indirect=True, ids=["faults"])
 def test_each_process_is_killed_and_stopped_and_a_server_dies_in_an_update(operator, tmp_path, trainer_variables):
     operator.train(trainer_variables, "--num-rollout 6 --n-samples-per-prompt 4")

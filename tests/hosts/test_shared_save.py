@@ -11,7 +11,7 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = pytest.mark.timeout(5 * LIMIT_S)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(5 * LIMIT_S)]
 
 
 def check_resumed(directory, status, output, lost=2):

@@ -1,11 +1,14 @@
 """The framework's own weight update stops waiting for a server that hangs, long before its own timeout."""
 
 import cells
+import pytest
 from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks import timeouts
+
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 
 
 class HangingEngine(RecordingEngine):

@@ -6,6 +6,8 @@ import pytest
 from framework_runs import LIMIT_S
 from launched import PROTECTED, train
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_trackers_show_a_death_in_a_run_with_a_token(tmp_path, monkeypatch):

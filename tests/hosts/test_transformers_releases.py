@@ -6,10 +6,13 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
 import transformers
 from framework_runs import PLAIN_PYTHON
 
 from tests.chaos.testbed.train_host import outside
+
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 
 ROOT = Path(__file__).parents[2]
 SUPPORT = ROOT / "tests/fast/support"

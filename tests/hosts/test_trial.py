@@ -29,7 +29,7 @@ from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED
 PAGE = (Path(__file__).parents[2] / "docs/trial.md").read_text()
 LAUNCH_SLIME, LAUNCH_MILES, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)
 ONE_CELL = STEPS.pop(4)  # It replaces the last command of step 4.
-pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.slow, pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow, pytest.mark.timeout(4 * LIMIT_S)]
 
 
 def prepare(checkout):

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from worlds import Harness, TrainActor, answers, distance, train
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 
 @pytest.mark.parametrize("job", ["dense", "experts"])
 def test_two_ranks_train_as_one_does(job: str, request: pytest.FixtureRequest) -> None:

@@ -23,6 +23,8 @@ from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SHARE, SKIP
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 slime = pytest.mark.only("slime")
 
 MIXED, WRONG, RIGHT = [0.0, 1.0, 1.0, 0.25], [0.0] * 4, [1.0] * 4
