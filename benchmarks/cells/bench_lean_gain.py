@@ -114,7 +114,7 @@ def train(scratch: Path, rollouts: int) -> None:
         for name, more in RUNS.items():
             options = f"""{more} --num-trainer-cells 1 --output-dir {scratch / name} --num-rollout {rollouts}
                 --global-batch-size {GROUPS * ANSWERS} --data-pad-size-multiplier 8 --ref-load {job}/hf --kl-loss-coef 0
-                --save {scratch / name}/saved --save-interval 10 --heartbeat-misses 120 --disable-rollout-global-dataset
+                --save {scratch / name}/saved --save-interval 10 --heartbeat-misses 120
                 --load-debug-rollout-data= --rollout-function-path benchmarks.cells.bench_lean_gain.take_turn
                 --spec benchmarks.cells.bench_lean_gain spec"""
             processes[name] = stack.enter_context(running(job, scratch / f"{name}.log", *options.split()))

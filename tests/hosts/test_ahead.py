@@ -298,7 +298,7 @@ def test_what_cannot_work_is_rejected_at_once(dense):
     assert len(error.value.problems) == len(names) and all(name in str(error.value) for name in names)
 
 
-@pytest.mark.only("slime-v0.3.1", "miles")
+@pytest.mark.only("miles")
 @pytest.mark.parametrize("interval", [0, 2])
 def test_a_run_that_skips_weight_updates_is_rejected(dense, interval):
     with pytest.raises(ConfigError, match="--update-weights-interval .*1$"):

@@ -11,8 +11,8 @@ from slow_writes import ASYNC, differing, reloaded, save_while_training, slow_wr
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import background, directories
 
-#: Only these releases fork a writer for each save, which shares the staging buffers. The others have a persistent worker.
-forked_writer = pytest.mark.only("slime-v0.3.1", "miles-v0.1.0")
+#: Only this release forks a writer for each save, which shares the staging buffers. The others have a persistent worker.
+forked_writer = pytest.mark.only("miles-v0.1.0")
 SHARED = "optimizer", pytest.param("staging", marks=[pytest.mark.slow, forked_writer])
 
 

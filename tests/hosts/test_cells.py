@@ -179,7 +179,6 @@ REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_va
     [
         (REFERENCE, 1),
         ((*REFERENCE, "--reset-optimizer-states"), 1),
-        pytest.param(("--keep-old-actor",), 1, marks=pytest.mark.only("slime-v0.3.1")),
         (("--overlap-grad-reduce",), 2),
     ],
 )

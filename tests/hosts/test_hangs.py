@@ -113,7 +113,7 @@ def test_without_cells_slime_replaces_a_killed_and_a_stopped_server(tmp_path, mo
     assert found == (0, [2, 1, 1]), (tmp_path / "log").read_text()[-4000:]
 
 
-@pytest.mark.only("slime-v0.3.1", "miles")  # slime v0.4.0 always restarts its servers.
+@pytest.mark.only("miles")  # slime always restarts its servers.
 def test_without_cells_and_restarts_the_rollout_finishes_and_the_update_ends_the_run(tmp_path, monkeypatch):
     found = run_without_cells(tmp_path, monkeypatch, [psutil.Process.kill])
     assert found == (1, [2, 1]), (tmp_path / "log").read_text()[-4000:]

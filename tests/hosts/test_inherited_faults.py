@@ -20,29 +20,20 @@ from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.inherited_faults import handle_inherited_faults
 
-OLD_SLIME, OLD_MILES = "slime-v0.3.1", "miles-v0.1.0"
+OLD_MILES = "miles-v0.1.0"
 METRICS = f"--get-mismatch-metrics --custom-tis-function-path {installed_adapter(FRAMEWORK).tis_module}"
-KL = "--use-kl-loss --ref-load {job}/hf --kl-loss-coef"
-CP2 = "--context-parallel-size 2"
 RESUME = "--load {saved} --save {saved} --save-interval 1"
 #: By framework, options with upstream's number and the releases that refuse them. The others are harmless neighbors.
 CASES = {
     "slime": {
-        "--eps-clip-c 3": (2247, [OLD_SLIME]),
-        f"{METRICS}.icepop_function": (2591, [OLD_SLIME, "slime-v0.4.0"]),
-        f"{METRICS}.vanilla_tis_function": (2591, [OLD_SLIME, "slime-v0.4.0"]),
+        f"{METRICS}.icepop_function": (2591, ["slime-v0.4.0"]),
+        f"{METRICS}.vanilla_tis_function": (2591, ["slime-v0.4.0"]),
         f"{METRICS}.icepop_function --use-tis": (0, []),
-        f"--rollout-top-p 0.9 {KL} 0.1": (2434, [OLD_SLIME]),
-        "--rollout-top-p 0.9 --kl-coef 0.1 --ref-load {job}/hf": (2434, [OLD_SLIME]),
-        f"--rollout-top-p 0.9 {KL} 0": (0, []),
-        f"--normalize-advantages {CP2}": (2235, [OLD_SLIME]),
-        "--normalize-advantages": (0, []),
-        "--spec slime_plugins.models.glm5.glm5 get_glm5_spec": (2262, [OLD_SLIME]),
         "--advantage-estimator ppo --spec slime_plugins.models.qwen3_5_vl get_qwen3_5_vl_model_provider": (
             2450,
-            [OLD_SLIME, "slime-v0.4.0"],
+            ["slime-v0.4.0"],
         ),
-        "--rm-type boxed_math": (4443, [OLD_SLIME, "slime-v0.4.0", "slime-main"]),
+        "--rm-type boxed_math": (4443, ["slime-v0.4.0", "slime-main"]),
         "--rm-type boxed_f1": (0, []),
     },
     "miles": {

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from environment import RELEASE
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks, running
 from killed_runs import Kill, KilledRun
@@ -104,9 +103,9 @@ def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster
     for name in ("stall", "hold-2", "hold-3", "hold-4", "raise-6"):
         (tmp_path / name).touch()
 
-    def kill_a_writer(which):
+    def kill_a_writer():
         run.until(lambda: any(tmp_path.glob("writer-*")))
-        pid = int(next(tmp_path.glob("writer-*")).name.split("-")[which])
+        pid = int(next(tmp_path.glob("writer-*")).name.split("-")[1])
         os.kill(pid, signal.SIGKILL)
         stalled = [Path("/proc", path.name.split("-")[1], "cmdline") for path in tmp_path.glob("writer-*")]
         run.until(lambda: not any(path.exists() and path.read_bytes() for path in stalled))  # No orphan writes on.
@@ -115,12 +114,12 @@ def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster
 
     run.start()
     try:
-        kill_a_writer(2 if RELEASE == "slime-v0.3.1" else 1)  # There, one process forks another for each file.
+        kill_a_writer()
         (tmp_path / "hold-2").unlink()
         run.until(lambda: run.events("checkpoint"))
         (tmp_path / "stall").touch()
         (tmp_path / "hold-3").unlink()
-        kill_a_writer(1)
+        kill_a_writer()
         (tmp_path / "hold-4").unlink()
         assert run.driver.wait(LIMIT_S) == 1 and "the error of a reward function" in run.log.read_text()
         assert [event["checkpoint"][-1] for event in run.events("checkpoint_failed")] == ["1", "3"]

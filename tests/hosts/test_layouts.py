@@ -41,7 +41,7 @@ LAYOUTS = {
 }
 LAYOUTS["tp, whole experts"] = 2, f"{LAYOUTS['tp'][1]} --expert-tensor-parallel-size 1"
 LAYOUTS["tp and ep"] = 2, f"{LAYOUTS['tp, whole experts'][1]} {LAYOUTS['ep'][1]}"  # As in the example scripts.
-HAS_OLD_MEGATRON = RELEASE in ("slime-v0.3.1", "miles-v0.1.0")
+HAS_OLD_MEGATRON = RELEASE == "miles-v0.1.0"
 
 
 def shards_of(model):
@@ -144,8 +144,6 @@ def cases():
             layouts = ["packed", "tp", "cp", "pp"]
             if "moe" in family or "next" in family:
                 layouts += ["ep", "tp and ep", *["tp, whole experts"] * (not HAS_OLD_MEGATRON)]
-                if (RELEASE, role) == ("slime-v0.3.1", "actor"):  # It cannot load slices of Hugging Face's experts.
-                    layouts.remove("tp")
             for layout in layouts:
                 is_quick = (family, role, layout) in (("qwen3", "critic", "tp"), ("qwen3_5", "actor", "cp"))
                 yield pytest.param(family, role, layout, marks=[] if is_quick else [pytest.mark.slow])
@@ -159,13 +157,7 @@ def test_a_layout_gives_the_gradient_of_one_rank(gradient, family, role, layout)
     assert error <= TOLERANCE
 
 
-@pytest.mark.only("slime-v0.3.1")
-def test_this_finds_the_lost_gradient_of_linear_attention(gradient):
-    uncorrected = gradient("qwen3_5", "actor", "cp", prepare=lambda args: None)
-    assert largest_error(uncorrected, gradient("qwen3_5", "actor", "one rank"))[0] > 0.1
-
-
-@pytest.mark.only("slime-v0.3.1", "miles-v0.1.0")
+@pytest.mark.only("miles-v0.1.0")
 def test_whole_experts_without_ep_are_refused_because_their_gradient_is_wrong(gradient):
     uncorrected = gradient("qwen3_moe", "actor", "tp, whole experts", prepare=lambda args: None)
     assert largest_error(uncorrected, gradient("qwen3_moe", "actor", "one rank"))[0] > 0.1

@@ -5,16 +5,13 @@ The servers run in the project's environment: `.venv`, or that of the interprete
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import random
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from datetime import timedelta
 from pathlib import Path
-from statistics import fmean
 from types import SimpleNamespace
 from typing import Any
 
@@ -39,7 +36,6 @@ from moe_job import make_moe_job
 
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
-from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.adapter import installed_adapter
 
@@ -168,56 +164,6 @@ def test_a_server_that_dies_while_cells_train_is_replaced_before_weights_come_by
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     assert [e["side"] for e in read_events(tmp_path / "run/events.jsonl") if e.kind == "cell_restarted"] == ["rollout"]
     assert set.union(*map(versions, torch.load(tmp_path / "2.pt", weights_only=False)["samples"])) == {"3"}
-
-
-async def reward_of_experts(args: Any, sample: Any) -> int:
-    """Return a reward, and change the routed experts of every second sample.
-
-    From the third rollout on, this first waits until the killed trainer cell has healed.
-    """
-    log = Path(args.output_dir) / "events.jsonl"
-    while sample.index >= 32 and not any(event.get("source") is not None for event in read_events(log)):
-        await asyncio.sleep(0.1)
-    if sample.index % 2:
-        sample.rollout_routed_experts = (sample.rollout_routed_experts + 1) % args.num_experts
-    return random.randint(0, 1)
-
-
-@pytest.mark.only("slime-v0.3.1")
-@pytest.mark.timeout(LIMIT_S + 60)
-def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None:
-    """Run slime's `train_async.py` with an MoE model and routing replay.
-
-    A cell dies and is replaced while the third rollout is generated. An engine then dies in a weight update.
-    """
-    make_moe_job(tmp_path / "job", rollouts=0)
-    output, log = tmp_path / "run", tmp_path / "log"
-    options = f"""--script train_async.py --num-rollout {ROLLOUTS} --rollout-python {PYTHON} --output-dir {output}
-        --num-trainer-cells 2 --on-cell-failure wait --inject-fault before_vote:SIGKILL:trainer:1@1
-        --use-fault-tolerance --inject-fault refit:SIGKILL:rollout:0@2
-        --use-rollout-routing-replay --custom-rm-path {__name__}.reward_of_experts
-        --save-debug-rollout-data {tmp_path}/generated/{{rollout_id}}.pt
-        --save-debug-train-data {tmp_path}/trained/{{rollout_id}}.pt"""
-    with running(tmp_path / "job", log, *options.split()) as run:
-        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
-    events = read_events(output / "events.jsonl")
-    assert audit(events).problems == []
-    deaths, restarts = ([e for e in events if e.kind == kind] for kind in ("cell_dead", "cell_restarted"))
-    assert [event["side"] for event in deaths] == ["trainer", "rollout"]
-    assert all(death.seq < restart.seq for death, restart in zip(deaths, restarts, strict=True))
-    for rollout in range(ROLLOUTS):
-        samples = torch.load(tmp_path / "generated" / f"{rollout}.pt", weights_only=False)["samples"]
-        assert set.union(*map(versions, samples)) == {str(max(rollout, 1))}, "weights from before the last rollout"
-    # The first rollout's logprobs are grouped by whether the experts were changed.
-    apart: list[list[torch.Tensor]] = [[], []]
-    for cell in range(2):
-        for sample in trained_samples(tmp_path / "trained" / f"0-cell{cell}.pt"):
-            difference = (sample["log_probs"] - sample["rollout_log_probs"]).abs()
-            apart[sample["sample_index"] % 2].append(difference)
-    same = torch.cat(apart[0])
-    print(f"logprobs of {len(same)} tokens apart by {same.mean():.2g}, at most {same.max():.2g}")
-    assert same.mean() <= 1e-6
-    assert same.max() < 1e-4 < 1e-2 < fmean(float(other.max()) for other in apart[1]), apart
 
 
 async def reward_of_reference(args: Any, sample: Any) -> int:

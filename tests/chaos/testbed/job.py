@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import random
 from pathlib import Path
@@ -17,10 +16,8 @@ ROLLOUTS, PROMPTS, ANSWERS = 3, 4, 4
 # Runs are compared weight by weight. With Adam's usual 1e-8, a gradient of pure rounding noise moves a weight by a
 # large fraction of the learning rate, in a direction that depends on how the batch was split.
 ADAM_EPS = 1e-6
-#: The option of a job without --prompt-data. From v0.4.0, which has the package `slime.data`, slime needs none.
-NO_PROMPTS = (
-    "" if FRAMEWORK == "slime" and importlib.util.find_spec("slime.data") else "--disable-rollout-global-dataset"
-)
+#: The option of a job without --prompt-data. slime needs none.
+NO_PROMPTS = "" if FRAMEWORK == "slime" else "--disable-rollout-global-dataset"
 
 
 def make_job(directory: Path, *, rollouts: int = ROLLOUTS, **shape: Any) -> Path:

@@ -30,12 +30,9 @@ def _factor() -> float:
     return float(os.environ.get(TIME_VARIABLE, 1))
 
 
-@wrapt.when_imported("slime.backends.sglang_utils.deployment")  # slime v0.4.0 starts it there.
-@wrapt.when_imported("slime.ray.rollout")
+@wrapt.when_imported("slime.backends.sglang_utils.deployment")
 def wait_for_the_router(module: ModuleType) -> None:
     """Wait until slime's router listens."""
-    if not hasattr(module, "_start_router"):
-        return
 
     @wrapper_of(module, "_start_router")
     def start_router(original: Original, *given: object, **named: object) -> Any:

@@ -66,11 +66,11 @@ def test_an_empty_last_load_does_not_hide_the_initial_weights(directories, monke
     monkeypatch.setattr(sys, "argv", ["train.py", *command.split()])
     last = command.replace("=", " ").rpartition("--load ")[2].partition(" ")[0]
     args = Namespace(**dict(load=last, ref_load="base", scratch_dir=None, dry_run=False) | options)
-    use_adapter(fake_framework.MILES if "critic_load" in options else fake_framework.OLDER_SLIME)
-    monkeypatch.setattr(fake_framework, "validate_args", lambda args: args.load)
+    use_adapter(fake_framework.MILES if "critic_load" in options else fake_framework.SLIME)
+    monkeypatch.setattr(fake_framework, "validate_args", lambda args: (args, args.load))
 
     def parse():
-        return parse_into_scratch(lambda: fake_framework.validate_args(args))
+        return parse_into_scratch(lambda: fake_framework.validate_args(args)[1])
 
     assert parse_with_initial_weights(parse) == loaded
 

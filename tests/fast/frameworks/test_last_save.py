@@ -68,7 +68,7 @@ def position_of_rollout_4(tmp_path, monkeypatch):
 def start_groups(monkeypatch, actor=(), critic=(), **options):
     """Return the list to which the groups append their saves."""
     calls = []
-    stock = "slime.rollout.data_source.RolloutDataSource"
+    stock = "slime.data.data_source.RolloutDataSource"
     defaults = dict(use_critic=True, num_critic_only_steps=0, rollout_global_dataset=True, data_source_path=stock)
     args = SimpleNamespace(**{"save": "saved"} | defaults | options)
     groups = {role: Group(role, args, calls) for role in ("actor", "critic")}

@@ -8,7 +8,7 @@ import pytest
 from trainer_hooks.frameworks.checkpoints.data_position import position_file, with_early_position
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 
-STOCK = "slime.rollout.data_source.RolloutDataSourceWithBuffer"
+STOCK = "slime.data.data_source.RolloutDataSourceWithBuffer"
 
 
 @pytest.fixture(autouse=True)

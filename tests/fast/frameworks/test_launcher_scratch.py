@@ -27,8 +27,8 @@ def scratch(tmp_path):
 
 @pytest.fixture(params=["changes", "copies"])
 def parse(scratch, monkeypatch, request):
-    """Return a function that parses options. The framework's validation sets those in `derived`, in v0.4.0 on a copy."""
-    use_adapter(fake_framework.SLIME if request.param == "copies" else fake_framework.OLDER_SLIME)
+    """Return a function that parses options. The framework's validation sets those in `derived`, in slime on a copy."""
+    use_adapter(fake_framework.SLIME if request.param == "copies" else fake_framework.MILES)
 
     def parse(derived=(), flag="--scratch-dir", **options):
         def validate(args):

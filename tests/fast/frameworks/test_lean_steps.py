@@ -108,10 +108,10 @@ def test_miles_own_check_decides_about_its_old_logprobs(miles):
 
 
 def test_the_launcher_says_what_it_omits_and_what_needs_the_rest():
-    use_lean_steps(args := options(global_batch_size=4, keep_old_actor=True))
+    use_lean_steps(args := options(global_batch_size=4, get_mismatch_metrics=True))
     assert f"{describe(needs_of(args))} {describe_metrics(needs_of(args))}" == (
         "--lean-steps omits the reference pass and the samples whose advantage is zero in 9 of 10 rollouts. "
-        "It keeps the old-logprob pass because of --global-batch-size and --keep-old-actor. "
+        "It keeps the old-logprob pass because of --global-batch-size and --get-mismatch-metrics. "
         "Only complete rollouts log the metrics of an omitted pass, such as train/kl_loss. "
         "If a rollout omits samples, its means over tokens get the suffix _of_trained, as in "
         "train/entropy_loss_of_trained and train/train_rollout_logprob_abs_diff_of_trained."

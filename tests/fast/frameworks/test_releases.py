@@ -79,12 +79,12 @@ def test_a_missing_part_is_named(modules, named, importable):
     assert ROW.lack() == named
 
 
-@pytest.mark.parametrize(
-    ("module", "release"), [("rollout__data_source", "v0.3.1"), ("data__data_source", "v0.4.0"), ("later", "v0.4.0")]
-)
-def test_a_tree_gets_the_newest_adapter_unless_it_has_an_older_releases_file(importable, module, release):
-    importable(**{module: ""})
-    assert installed_adapter("slime").release == f"slime {release}"
+@pytest.mark.parametrize(("file", "release"), [("server_group.py", "v0.1.0"), ("later.py", "v0.2.1")])
+def test_a_tree_gets_the_newest_adapter_unless_it_has_an_older_releases_file(tmp_path, monkeypatch, file, release):
+    (folder := tmp_path / "miles/ray/rollout").mkdir(parents=True)
+    (folder / file).touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert installed_adapter("miles").release == f"Miles {release}"
 
 
 @pytest.mark.parametrize("release", release_folders(), ids=str)

@@ -13,7 +13,7 @@ from trainer_hooks.trainer.rollout import mask_stale
 PLAIN = dict(
     rollout_backend="sglang",
     rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
-    data_source_path="slime.rollout.data_source.RolloutDataSourceWithBuffer",
+    data_source_path="slime.data.data_source.RolloutDataSourceWithBuffer",
 )
 
 

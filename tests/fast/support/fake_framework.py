@@ -57,7 +57,6 @@ def faked(real, **changes):
 
 
 SLIME = faked(adapter_of("slime", 0, 4))
-OLDER_SLIME = faked(adapter_of("slime", 0, 3))
 MILES = faked(adapter_of("miles", 0, 1))
 ADAPTERS = {"slime": SLIME, "miles": MILES}
 
@@ -69,7 +68,7 @@ def _owner_of(args):
 #: For tests of shared code, whose options may be of either framework.
 EITHER = faked(
     SLIME,
-    data_sources=OLDER_SLIME.data_sources + SLIME.data_sources + MILES.data_sources,
+    data_sources=SLIME.data_sources + MILES.data_sources,
     rollout_functions=SLIME.rollout_functions + MILES.rollout_functions,
     role_options=lambda args, role: _owner_of(args).role_options(args, role),
     set_critic_directories=lambda args, *directories: _owner_of(args).set_critic_directories(args, *directories),

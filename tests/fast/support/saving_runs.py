@@ -38,7 +38,7 @@ DEFAULTS = dict(
     save_interval=2, save_retain_interval=None, recovery_save_interval=None, async_save=False, save_hf=None,
     use_critic=False, num_critic_only_steps=0, num_rollout=1000, num_epoch=None, no_save_optim=False, no_save_rng=False,
     finetune=False, no_load_optim=False, no_load_rng=False, ckpt_step=None, start_rollout_id=None, ref_load="initial",
-    ref_ckpt_step=None, rollout_global_dataset=True, data_source_path="slime.rollout.data_source.RolloutDataSource",
+    ref_ckpt_step=None, rollout_global_dataset=True, data_source_path="slime.data.data_source.RolloutDataSource",
     lora_rank=0,
 )  # fmt: skip
 

@@ -38,7 +38,7 @@ LAYERS = {
 }
 #: The folders of `trainer_hooks.frameworks`, lowest first. The modules beside them come before all.
 FRAMEWORK_FOLDERS = "releases checkpoints options rollouts servers rank driver restart launcher "
-RELEASE_FOLDERS = "slime_0_4 slime_0_3 miles_0_2 miles_0_1"
+RELEASE_FOLDERS = "slime_0_4 miles_0_2 miles_0_1"
 LEVELS = {
     f"{package}.{name}": (order, level)
     for order, (package, layers) in enumerate(LAYERS.items())

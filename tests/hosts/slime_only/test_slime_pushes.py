@@ -25,7 +25,7 @@ def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, error=Non
                 raise error or EngineLost("the network is down")
             return {}
 
-    monkeypatch.setattr(slime_cells.SlimeCells, "rank_class", FailingRank)
+    monkeypatch.setattr(slime_cells, "SlimeRank", FailingRank)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     manager = ManagerWithoutSpares([(RecordingEngine(tmp_path / str(number)), 1, number) for number in range(2)])
     with cells.cells_of(dense, tmp_path, *options, manager=manager, **layout) as (group,):

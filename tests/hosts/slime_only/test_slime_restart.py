@@ -26,14 +26,8 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
 
 
 @pytest.mark.timeout(LIMIT_S + 60)
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param("train.py", marks=pytest.mark.only("slime-v0.4.0", "slime-main")),
-        pytest.param("train_async.py", marks=pytest.mark.only("slime-v0.3.1")),
-    ],
-)
-def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch, name):
+@pytest.mark.only("slime")
+def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch):
     import slime
 
     job, log, roles = make_job(tmp_path / "job"), tmp_path / "log", tmp_path / "roles.yaml"
@@ -42,7 +36,7 @@ def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeyp
     more = f"""--num-trainer-cells 1 --advantage-estimator ppo --megatron-config-path {roles} --debug-train-only
         --rollout-function-path {__name__}.generate_rollout --save {tmp_path}/actor --save-interval 2
         --output-dir {tmp_path} --inject-fault checkpoint:SIGKILL:critic:0@2"""
-    script = Path(next(iter(slime.__path__))).with_name(name)
+    script = Path(next(iter(slime.__path__))).with_name("train.py")
     command = [sys.executable, "-m", "trainer_hooks.slime", script, *options(job, *more.split(), generates=True)]
     for variable, value in forks().variables.items():
         monkeypatch.setenv(variable, value)

@@ -220,9 +220,7 @@ class FrameworkRank(StatefulRank):
     def _first_policy(self) -> Iterator[None]:
         """Within the block, compute old logprobs with the weights from the start of the rollout."""
         backups = self.weights_backuper
-        kept = view(self.args).keep_old_actor  # The framework then has that backup already.
-        if not kept:
-            backups._backups["old_actor"] = backups._backups.pop("actor")
+        backups._backups["old_actor"] = backups._backups.pop("actor")
         backups.backup("actor")
         try:
             with self.old_policy():
@@ -230,12 +228,10 @@ class FrameworkRank(StatefulRank):
         except BaseException:
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
-            if not kept:  # The next attempt needs the old policy too.
-                backups._backups["actor"] = backups._backups["old_actor"]
+            backups._backups["actor"] = backups._backups["old_actor"]  # The next attempt needs the old policy too.
             raise
         finally:
-            if not kept:
-                backups._backups.pop("old_actor")
+            backups._backups.pop("old_actor")
 
     def critic_values(self, compute: Callable[[], Batch]) -> Batch:
         """Call `compute` with the critic's weights from the start of the rollout.

@@ -20,7 +20,6 @@ from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
-from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.settings import Settings, load_function
 from trainer_hooks.samples.response_end import ResponseEnd
 
@@ -83,7 +82,6 @@ class _Step:
         self.source = source
         self.rollouts = source.rollouts
         self.module = adapter().targets.generate_rollout.owner
-        apply_budgets()
         drop_known_experts(args)
         self.state = self.module.GenerateState(args)
         self.response_end = ResponseEnd(args, self.state.tokenizer)
@@ -226,8 +224,8 @@ class _Step:
             length = before + 1 if ending.tail(_response(sample)).endswith(beginnings) else end
             if before:  # Miles would take an empty text for no response.
                 sample.response = " "
-            with one_budget(len(sample.tokens) - before + length if before else None):
-                await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
+            # The framework subtracts the tokens that the response already has.
+            await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
             if before:  # A character may span two parts.
                 options = dict(skip_special_tokens=params["skip_special_tokens"], clean_up_tokenization_spaces=False)
                 sample.response = self.state.tokenizer.decode(_response(sample), **options)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -31,26 +31,23 @@ from trainer_hooks.frameworks.rank.engine_guard import (
 )
 from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 from trainer_hooks.frameworks.stored_batch import Shard
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
-
-_NO_UPDATER = SimpleNamespace(update_weights=lambda: None, connect_rollout_engines=lambda *_, **__: None)
 
 
 def install(rank: FrameworkRank) -> None:
     """Patch slime in the process of `rank`, before its model is built."""
-    targets = slime_targets()
     rollout_metrics = RolloutMetrics(rank)
     # These modules all-reduce metrics. The function may come from another module than the one that calls it.
-    reducing_modules = {targets.reduce_metrics.owner, home_of(targets.reduce_metrics.get())}
+    reducing_modules = {SlimeTargets.reduce_metrics.owner, home_of(SlimeTargets.reduce_metrics.get())}
 
-    @targets.metric_contribution.wrapper()
+    @SlimeTargets.metric_contribution.wrapper()
     def contribution_over_cells(original: Original, total: float, *, dp_size: int, **options: object) -> Any:
         """Count the ranks of all cells in a rollout metric."""
         return original(total, dp_size=dp_size * rank.num_cells, **options)
 
-    @targets.reduce_metrics.wrapper()
+    @SlimeTargets.reduce_metrics.wrapper()
     def reduce_log_over_cells(original: Original, log: dict[str, Any], **options: object) -> Any:
         """Reduce the rollout metrics across cells. Each is a (sum, count) pair or a value to average."""
         cells = rank.num_cells
@@ -74,7 +71,7 @@ def install(rank: FrameworkRank) -> None:
 def read_shards(rank: FrameworkRank) -> None:
     """Let slime's `process_rollout_data` accept one `Shard` per data-parallel rank."""
 
-    @slime_targets().process_rollout_data.wrapper()
+    @SlimeTargets.process_rollout_data.wrapper()
     def process_shard(original: Original, *args: object, **kwargs: object) -> Any:
         """Let each rank fetch its own samples from the object store."""
         bound = inspect.signature(original).bind(*args, **kwargs).arguments
@@ -90,7 +87,7 @@ def read_shards(rank: FrameworkRank) -> None:
 def install_guard(guard: EngineGuard) -> None:
     """Patch slime's weight updaters in this process."""
     guard.install()
-    slime_targets().repack_weights.wrapper()(guard.repack_all)
+    SlimeTargets.repack_weights.wrapper()(guard.repack_all)
 
 
 class SlimeRank(FrameworkRank):
@@ -118,7 +115,7 @@ class SlimeRank(FrameworkRank):
         return start
 
     def new_backups(self, weights: Callable[[], object]) -> Any:
-        return slime_targets().backups.get()(weights)
+        return SlimeTargets.backups.get()(weights)
 
     def old_policy(self) -> AbstractContextManager[Any]:
         def compute_with_old_policy(original: Original, *arguments: object, **options: object) -> object:
@@ -129,12 +126,8 @@ class SlimeRank(FrameworkRank):
             return original(*arguments, **options)
 
         patches = ExitStack()
-        wrapper_of(self, slime_targets().compute_log_prob.name, until=patches)(compute_with_old_policy)
+        wrapper_of(self, "compute_log_prob", until=patches)(compute_with_old_policy)
         return patches
-
-    def update_attempt(self, is_retry: bool) -> AbstractContextManager[object]:
-        """Return the context of one attempt at a weight update."""
-        return nullcontext()
 
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Store the rollout manager's handle. Calling it, as slime does, would block a replacement in async generation."""
@@ -167,6 +160,10 @@ class SlimeRank(FrameworkRank):
         Raises:
             EngineLost: An engine failed.
         """
+        if not engines:
+            self._holds = ()
+            self.set_weight_version(version + 1)
+            return {}
         _, gpu_offsets, *_ = columns
         size = self.args.actor_num_nodes * self.args.actor_num_gpus_per_node
         remote = [engine for engine, offset in zip(engines, gpu_offsets, strict=True) if offset >= size]
@@ -174,8 +171,7 @@ class SlimeRank(FrameworkRank):
         leaving = remote if self.args.offload_train else []
         actor_ids = tuple("" if engine is None else engine._actor_id.hex() for engine in engines)
         num_new = len(engines) if actor_ids != self._holds else 0
-        # slime skips an update without engines, but v0.3.1 must still rotate its --keep-old-actor backups.
-        proxies: list[EngineProxy | None] = [EngineProxy(engine) for engine in engines] or [None]
+        proxies = [EngineProxy(engine) for engine in engines]
         manager = EngineHandles((proxies, self._guard.lock if lock is None else lock, num_new, *columns))
         updater = self.weight_updater
         checksums: dict[str, str] = {}
@@ -183,7 +179,7 @@ class SlimeRank(FrameworkRank):
         self._guard.error = None
         try:
             with (
-                self._updating_from(version, manager, updater if engines else _NO_UPDATER),
+                self._updating_from(version, manager),
                 self.phase("refit"),
                 self._watched(updater, checksums, leaving),
             ):
@@ -200,22 +196,17 @@ class SlimeRank(FrameworkRank):
         return checksums
 
     @contextmanager
-    def _updating_from(self, version: int, manager: EngineHandles, updater: object) -> Iterator[None]:
-        """Make slime's `update_weights` ask `manager` for the engines, and send `version + 1` through `updater`."""
+    def _updating_from(self, version: int, manager: EngineHandles) -> Iterator[None]:
+        """Make slime's `update_weights` ask `manager` for the engines, and send `version + 1`."""
         real_manager = self.rollout_manager
-        real_updater = self.weight_updater
-        is_retry = real_updater.weight_version > version
-        real_updater.weight_version = version
         self.rollout_manager = manager
-        self.weight_updater = updater
+        self.set_weight_version(version)
         try:
-            with self.update_attempt(is_retry):
-                yield
+            yield
         finally:
             self._guard.lock.unlock()
             self.rollout_manager = real_manager
-            self.weight_updater = real_updater
-            real_updater.weight_version = version
+            self.set_weight_version(version)
 
     def leave_engines(self) -> None:
         """Destroy this end of the process group with the engines, so that the next update reconnects."""

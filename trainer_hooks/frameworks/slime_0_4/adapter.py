@@ -17,7 +17,7 @@ from trainer_hooks.frameworks.options.lean_steps import given_flags
 from trainer_hooks.frameworks.slime_0_4.draft_model import keep_draft_model
 from trainer_hooks.frameworks.slime_0_4.faults import FAULTS
 from trainer_hooks.frameworks.slime_0_4.rules import RULES
-from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets, SlimeTargets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 #: The options of features that slime does not have.
 _NEVER_IN_SLIME = """
@@ -31,24 +31,43 @@ _NEVER_IN_SLIME = """
 
 
 class SlimeAdapter(Adapter):
-    """What slime v0.4.0 shares with v0.3.1."""
-
     package = "slime"
-    targets: type[SlimeTargets]
+    release = "slime v0.4.0"
+    #: That release, and main of 2026-12-29.
+    tested_commits = ("0b0c277d5b4cc66efc3b6db269e2e5184e8f3b1e", "d07f0eb18a951beb0c6883d52d00d19fae854685")
+    targets: type[SlimeTargets] = SlimeTargets
     rules = RULES
+    faults = FAULTS
     absent_options: Mapping[str, object] = dict.fromkeys(_NEVER_IN_SLIME.split()) | {
         "update_weight_start_version": None,  # slime sets it while it runs.
         "prefill_num_servers": None,  # Its parser does not run in a launch without servers.
-        # v0.4.0 has removed these three.
+        # These three options are Miles', and slime always behaves so.
         "keep_old_actor": False,
         "rollout_global_dataset": True,
         "update_weights_interval": 1,
     }
     rollout_functions = ("slime.rollout.sglang_rollout.generate_rollout",)
+    data_sources = ("slime.data.data_source.",)
     tis_module = "slime.backends.megatron_utils.loss"
+    #: A Hugging Face model, or slime's pointer to a branch.
+    model_files = ("config.json", "rollout/current.json")
     saved_mark = "update_weight_transport"
     #: The critic's --load and --save, once the launcher has chosen them.
     _critic_directories: dict[str, str | None] | None = None
+
+    def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
+        def unless_cells(original: Original, args: Namespace) -> bool:
+            """Keep slime from choosing checkpoint options for its own recovery, which a run with cells does not use."""
+            return args.num_trainer_cells is None and original(args)
+
+        with ExitStack() as patches:
+            self.targets.recovery_enabled.wrapper(patches)(unless_cells)
+            parsed = parse()  # The script may ask for slime's restore plan too.
+        return parsed[0] if isinstance(parsed, tuple) else parsed, parsed
+
+    def validated_options(self, given: Namespace, result: Any) -> Namespace:
+        copied: Namespace = result[0]
+        return copied
 
     def parsers(self) -> Iterable[ArgumentParser]:
         from slime.backends.sglang_utils.arguments import add_sglang_arguments
@@ -82,6 +101,11 @@ class SlimeAdapter(Adapter):
 
         yield from converted(options, parameters)
 
+    def without_open_groups(self, source: type) -> type:
+        from trainer_hooks.frameworks.slime_0_4.data_source import without_open_groups
+
+        return without_open_groups(source)
+
     def rollout_problems(self, args: Namespace) -> list[str]:
         problems = common_problems(args)
         is_default_rollout = args.rollout_function_path in self.rollout_functions
@@ -99,8 +123,26 @@ class SlimeAdapter(Adapter):
             problems += [f"--sglang-config: {line}" for line in _group_problems(args)]
         return problems
 
+    def use_servers(self, args: Namespace) -> None:
+        from trainer_hooks.frameworks.slime_0_4.serving_cluster import use_servers
+
+        use_servers(args)
+
+    def use_sglang(self, args: Namespace) -> None:
+        keep_draft_model(args)
+
     def accepts_tis_function(self, args: Namespace) -> bool:
-        return not view(args)["use_score_centering"]
+        return not args.use_score_centering
+
+    def use_trainer_cells(self, args: Namespace) -> None:
+        from trainer_hooks.frameworks.slime_0_4.startup import use_trainer_cells
+
+        use_trainer_cells(args)
+
+    def further_tokens(self, args: Namespace, batch: Mapping[str, Any], logits: Any, until: ExitStack) -> Any:
+        from trainer_hooks.frameworks.slime_0_4.score_centering import top_tokens
+
+        return top_tokens(args, batch, logits, until) if args.use_score_centering else None
 
     def has_old_logprob_pass(self, args: Namespace) -> bool:
         return bool(self.needing_old_logprobs(args))
@@ -116,59 +158,10 @@ class SlimeAdapter(Adapter):
                 "--kl-coef": args.kl_coef,
                 "--get-mismatch-metrics": args.get_mismatch_metrics,
                 f"--advantage-estimator {args.advantage_estimator}": args.advantage_estimator in ("ppo", "gspo"),
-                "--keep-old-actor": options.keep_old_actor,
                 "--use-opd": options["use_opd"],
                 "--use-routing-replay": args.use_routing_replay and not args.use_rollout_routing_replay,
             }
         )
-
-
-class _ServingAdapter(SlimeAdapter):
-    release = "slime v0.4.0"
-    #: That release, and main of 2026-12-29.
-    tested_commits = ("0b0c277d5b4cc66efc3b6db269e2e5184e8f3b1e", "d07f0eb18a951beb0c6883d52d00d19fae854685")
-    targets: type[ServingTargets] = ServingTargets
-    faults = FAULTS
-    data_sources = ("slime.data.data_source.",)
-    #: A Hugging Face model, or slime's pointer to a branch.
-    model_files = ("config.json", "rollout/current.json")
-
-    def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
-        def unless_cells(original: Original, args: Namespace) -> bool:
-            """Keep slime from choosing checkpoint options for its own recovery, which a run with cells does not use."""
-            return args.num_trainer_cells is None and original(args)
-
-        with ExitStack() as patches:
-            self.targets.recovery_enabled.wrapper(patches)(unless_cells)
-            parsed = parse()  # The script may ask for slime's restore plan too.
-        return parsed[0] if isinstance(parsed, tuple) else parsed, parsed
-
-    def validated_options(self, given: Namespace, result: Any) -> Namespace:
-        copied: Namespace = result[0]
-        return copied
-
-    def without_open_groups(self, source: type) -> type:
-        from trainer_hooks.frameworks.slime_0_4.data_source import without_open_groups
-
-        return without_open_groups(source)
-
-    def use_servers(self, args: Namespace) -> None:
-        from trainer_hooks.frameworks.slime_0_4.serving_cluster import use_servers
-
-        use_servers(args)
-
-    def use_sglang(self, args: Namespace) -> None:
-        keep_draft_model(args, ServingTargets.manager, ServingTargets.serving_cluster)
-
-    def further_tokens(self, args: Namespace, batch: Mapping[str, Any], logits: Any, until: ExitStack) -> Any:
-        from trainer_hooks.frameworks.slime_0_4.score_centering import top_tokens
-
-        return top_tokens(args, batch, logits, until) if args.use_score_centering else None
-
-    def use_trainer_cells(self, args: Namespace) -> None:
-        from trainer_hooks.frameworks.slime_0_4.startup import use_trainer_cells
-
-        use_trainer_cells(args)
 
 
 def _group_problems(args: Namespace) -> Iterable[str]:
@@ -184,4 +177,4 @@ def _group_problems(args: Namespace) -> Iterable[str]:
                 yield f"{model.name}: ep_size {size}: each rank would get some experts only; leave it out"
 
 
-ADAPTER = _ServingAdapter()
+ADAPTER = SlimeAdapter()

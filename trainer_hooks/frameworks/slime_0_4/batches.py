@@ -13,7 +13,7 @@ import ray
 from slime.utils.misc import Box
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 from trainer_hooks.frameworks.step_plan import scheduled_steps
 from trainer_hooks.frameworks.stored_batch import Put, redirected_puts, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
@@ -24,16 +24,13 @@ _TYPE_CODES = {"tokens": "q", "loss_masks": "q", "rollout_log_probs": "d", "teac
 
 def split(args: Namespace, config: dict[str, int], batch: Batch) -> Sequence[Box]:
     """Split `batch` over the data-parallel ranks of one cell, with slime's own method."""
-    target = slime_targets().split_batch
-    # The launcher may have replaced the class with a subclass that does not split.
-    upstream = next(base for base in target.owner.__mro__[::-1] if target.name in vars(base))
-    boxes: Sequence[Box] = vars(upstream)[target.name](SimpleNamespace(args=args, train_parallel_config=config), batch)
+    builder = SimpleNamespace(args=args, train_parallel_config=config)
+    boxes: Sequence[Box] = SlimeTargets.split_batch.get()(builder, batch)
     return boxes
 
 
 def store(args: Namespace, batch: Batch) -> Batch:
     """Store the samples of `batch` as slime's own split converts them. See `store_batch`."""
-    targets = slime_targets()
 
     def package(padded: Batch, put: Put) -> None:
         rows = [[row] for row in range(len(padded["tokens"]))]
@@ -50,12 +47,14 @@ def store(args: Namespace, batch: Batch) -> Batch:
             """Convert each sample separately, because the driver assigns them to cells later."""
             return rows, [[[0]]] * len(rows), [1], [len(rows)]
 
-        with redirected_puts(targets.build_dp_schedule.owner, put), ExitStack() as patches:
-            targets.build_dp_schedule.wrapper(patches)(separately)
-            targets.tensorize.wrapper(patches)(_tensorize_arrays)
+        with redirected_puts(SlimeTargets.build_dp_schedule.owner, put), ExitStack() as patches:
+            SlimeTargets.build_dp_schedule.wrapper(patches)(separately)
+            SlimeTargets.tensorize.wrapper(patches)(_tensorize_arrays)
             split(args, {"dp_size": len(rows)}, padded)
 
-    return store_batch(batch, package, args, plan=lambda: scheduled_steps(targets.build_dp_schedule.get(), args, batch))
+    return store_batch(
+        batch, package, args, plan=lambda: scheduled_steps(SlimeTargets.build_dp_schedule.get(), args, batch)
+    )
 
 
 def unsplit(args: Namespace, batch: Batch) -> list[Box]:

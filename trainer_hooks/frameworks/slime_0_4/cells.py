@@ -9,33 +9,24 @@ from typing import Any
 from ray.actor import ActorHandle
 from slime.ray import actor_group
 
-from megatron_rollout.patches import patch
-from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.driver.weight_update import Sender
-from trainer_hooks.frameworks.launcher.framework_classes import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
-from trainer_hooks.frameworks.servers.manager import with_mixin
-from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.slime_0_4 import batches
 from trainer_hooks.frameworks.slime_0_4.actor import SlimeRank
 from trainer_hooks.frameworks.slime_0_4.sender import DiskUpdate, SlimeSender
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
-from trainer_hooks.frameworks.slime_0_4.watching import with_watch
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 
 class SlimeCells(UpdatingCells):
     """Replaces slime's `RayTrainGroup`."""
 
-    rank_class = SlimeRank
-
     def __init__(self, args: Namespace, *arguments: Any, actor_cls: type | None = None, **options: Any) -> None:
         from slime.backends.megatron_utils.actor import MegatronTrainRayActor
 
         super().__init__(copy.copy(args), *arguments, **options)
-        self.actor_class = cell_actor(self.rank_class, actor_cls or MegatronTrainRayActor)
+        self.actor_class = cell_actor(SlimeRank, actor_cls or MegatronTrainRayActor)
         self.groups: dict[int, actor_group.RayTrainGroup] = {}
         if args.update_weight_transport == "disk":
             self._update_class = DiskUpdate
@@ -55,14 +46,4 @@ class SlimeCells(UpdatingCells):
         return batches.store(self.args, batch)
 
     def _scheduler(self) -> tuple[BuildDpSchedule, str]:
-        return slime_targets().build_dp_schedule.get(), "global_batch_sizes"
-
-
-def install_cells(args: Namespace, cells: type[SlimeCells], manager_mixin: type) -> None:
-    """Patch slime in the driver, so that its training scripts create `cells`, and a rollout manager with this mixin."""
-    targets = slime_targets()
-    extend_retries(args)
-    derive_actor(targets.manager, lambda base: with_mixin(manager_mixin, with_watch(with_early_position(base))))
-    patch(actor_group, "ray", RayWithThreads(), reason="Train actors need threads for heartbeats and votes.")
-    targets.train_group.replace(cells, reason="slime's scripts train in cells.")
-    tie_to_driver(targets.manager.get())
+        return SlimeTargets.build_dp_schedule.get(), "global_batch_sizes"

@@ -13,12 +13,12 @@ from typing import Any
 from megatron_rollout.patches import Original, patched
 from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
 def without_open_groups(source: type) -> type:
     """Derive a class from a data source that saves only its position. One not derived from slime's stays as it is."""
-    is_slimes = issubclass(source, ServingTargets.source_state.owner)
+    is_slimes = issubclass(source, SlimeTargets.source_state.owner)
     return type(source.__name__, (_PositionOnly, source), {}) if is_slimes else source
 
 
@@ -36,7 +36,7 @@ class _PositionOnly:
         if not self._tracks_drawn_groups:
             return
 
-        @ServingTargets.discard_group.wrapper()
+        @SlimeTargets.discard_group.wrapper()
         def discard_and_release(original: Original, group: list[Any], *more: object, **named: object) -> object:
             """Keep a resume from generating a group again that the dynamic sampling filter has dropped."""
             self.release(flattened(group))

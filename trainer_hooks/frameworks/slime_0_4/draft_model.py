@@ -13,8 +13,7 @@ from typing import Any
 from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
-from trainer_hooks.frameworks.targets import Target
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 logger = logging.getLogger(__name__)
 
@@ -23,8 +22,8 @@ _TARGET_ONLY = {"disable_draft_model": True, "selector": "target"}
 _UPDATES = ("update_weights_from_tensor", "update_weights_from_distributed")
 
 
-def keep_draft_model(args: Namespace, *owners: Target) -> None:
-    """Make the servers that these actors start update only the policy, unless the draft model is its MTP head."""
+def keep_draft_model(args: Namespace) -> None:
+    """Make the servers update only the policy, unless the draft model is its MTP head."""
     if (
         view(args)["sglang_speculative_draft_model_path"] in (None, view(args).hf_checkpoint)
         or args.enable_mtp_training
@@ -35,14 +34,14 @@ def keep_draft_model(args: Namespace, *owners: Target) -> None:
             "--update-weight-transport disk: SGLang loads the policy's files into the draft model too, which then "
             "guesses badly. Use nccl."
         )
-    for owner in owners:
+    for owner in (SlimeTargets.manager, SlimeTargets.serving_cluster):
         derive_actor(owner, _with_target_only_engines)
 
 
 def _with_target_only_engines(owner: type) -> type:
     class WithTargetOnlyEngines(owner):
         def __init__(self, *given: object, **named: object) -> None:
-            module = importlib.import_module(slime_targets().init_engine.module)
+            module = importlib.import_module(SlimeTargets.init_engine.module)
             replace_everywhere(module, "SGLangEngine", target_only(module.SGLangEngine))
             super().__init__(*given, **named)
 

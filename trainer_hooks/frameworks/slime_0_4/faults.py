@@ -1,4 +1,4 @@
-"""The wrong results of slime v0.4.0, all of which v0.3.1 has too."""
+"""The wrong results of slime v0.4.0 and its main."""
 
 from __future__ import annotations
 

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Sequence
+from typing import Any
 
+from slime.utils.http_utils import get
+
+from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 from trainer_hooks.frameworks.servers.manager import BlockingManager
+from trainer_hooks.frameworks.slime_0_4.batches import unsplit
 from trainer_hooks.frameworks.slime_0_4.request_migration import RequestMigration
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
 def replaces_engines(args: Namespace) -> bool:
@@ -16,7 +23,12 @@ def replaces_engines(args: Namespace) -> bool:
 
 
 class CellManager(BlockingManager):
-    """A mixin for slime's rollout manager. A subclass makes it store its batches unsplit."""
+    """A mixin for slime's rollout manager. It owns the servers, and stores its batches unsplit."""
+
+    #: slime's own monitors are in `ServingCluster`.
+    _health_monitors = ()
+    batch_builder: object
+    data_source: Any
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         migration = RequestMigration(args)
@@ -29,3 +41,22 @@ class CellManager(BlockingManager):
             migration.keep_saving(self._service.stopped)
             self._service.on_leave = migration.rescue
             self._service.on_join = migration.rebalance
+        reason = "The driver splits batches among the live cells."
+        patch(self.batch_builder, "split_by_dp", lambda batch: unsplit(self.args, batch), reason=reason)
+        SlimeTargets.live_servers.replace(_listed_servers, reason="The supervisor alone edits the router's list.")
+        SlimeTargets.asks_for_versions.replace(lambda args: False, reason="A dead server would fail the rollout.")
+
+    def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
+        if "fully_async" in self.args.rollout_function_path:  # slime's metrics of staleness need this.
+            self.weight_version = self._service.version or None
+        return super()._get_rollout_data(rollout_id)
+
+    def save(self, rollout_id: int) -> None:
+        """Do not wait for the running requests, as slime would. The position was saved when the rollout ended."""
+        self.data_source.save(rollout_id)
+
+
+async def _listed_servers(router_url: str, *, timeout: float) -> list[dict[str, Any]]:
+    """Return the router's servers without slime's probe, which would wait ten minutes for an unreachable one."""
+    workers: list[dict[str, Any]] = (await get(f"{router_url}/workers", timeout=timeout))["workers"]
+    return workers

@@ -29,9 +29,8 @@ import httpx
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 if TYPE_CHECKING:
     from slime.utils.types import Sample
@@ -111,9 +110,8 @@ class RequestMigration:
         from slime.rollout import sglang_rollout
 
         current: ContextVar[_Request | None] = ContextVar("request", default=None)
-        apply_budgets()
 
-        @slime_targets().post.wrapper()
+        @SlimeTargets.post.wrapper()
         async def post_with_id(
             post: Original, url: str, payload: dict[str, object], *more: object, **named: object
         ) -> Any:
@@ -127,7 +125,7 @@ class RequestMigration:
             finally:
                 del self._running[request.rid]
 
-        @slime_targets().generate.wrapper()
+        @SlimeTargets.generate.wrapper()
         async def across_servers(
             generate: Original, args: Namespace, sample: Sample, sampling_params: dict[str, Any]
         ) -> Any:
@@ -139,21 +137,20 @@ class RequestMigration:
             text = sample.response
             length = sample.response_length
             migrated = False
-            with one_budget():
-                while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
-                    token = current.set(request := _Request(needs_all_experts=vars(sample).pop(_LACKS_EXPERTS, False)))
-                    # slime refuses to continue a response without its experts, so this request asks for them itself.
-                    options = Namespace(**vars(args) | {_REPLAY: False}) if request.needs_all_experts else args
-                    try:
-                        sample = await generate(options, sample, dict(params) if migrated else sampling_params)
-                    finally:
-                        current.reset(token)
-                    if request.saved.done() and request.migrating and getattr(args, _REPLAY):
-                        vars(sample)[_LACKS_EXPERTS] = True
-                    interrupted = request.migrating and sample.status == sample.Status.ABORTED
-                    migrated |= interrupted
-                    if state.aborted or not interrupted:
-                        break
+            while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
+                token = current.set(request := _Request(needs_all_experts=vars(sample).pop(_LACKS_EXPERTS, False)))
+                # slime refuses to continue a response without its experts, so this request asks for them itself.
+                options = Namespace(**vars(args) | {_REPLAY: False}) if request.needs_all_experts else args
+                try:
+                    sample = await generate(options, sample, dict(params) if migrated else sampling_params)
+                finally:
+                    current.reset(token)
+                if request.saved.done() and request.migrating and getattr(args, _REPLAY):
+                    vars(sample)[_LACKS_EXPERTS] = True
+                interrupted = request.migrating and sample.status == sample.Status.ABORTED
+                migrated |= interrupted
+                if state.aborted or not interrupted:
+                    break
             if migrated:  # A saved response has no text, and a character may span two parts.
                 sample.response = text + state.tokenizer.decode(
                     sample.tokens[len(sample.tokens) - sample.response_length + length :],
@@ -274,7 +271,7 @@ class RequestMigration:
 def retry_streams() -> None:
     """Make slime's streaming rollout, which bypasses the retries of `post`, restart a response whose stream breaks off."""
 
-    @slime_targets().generate_streaming.wrapper()
+    @SlimeTargets.generate_streaming.wrapper()
     async def whole(generate: Original, args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
         """Keep a dead server from failing the rollout."""
         sample.status = sample.Status.PENDING

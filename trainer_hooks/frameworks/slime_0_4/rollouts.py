@@ -12,7 +12,7 @@ from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.servers.router_fields import check_router
 from trainer_hooks.frameworks.slime_0_4.request_migration import retry_streams
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
 def adapt_options(args: Namespace) -> None:
@@ -32,9 +32,7 @@ def with_megatron_servers(owner: type) -> type:
             from trainer_hooks.frameworks.slime_0_4.server import SlimeServerActor, check_engines
 
             engine_class = with_admin_token(SlimeServerActor)
-            replace_everywhere(
-                importlib.import_module(slime_targets().init_engine.module), "SGLangEngine", engine_class
-            )
+            replace_everywhere(importlib.import_module(SlimeTargets.init_engine.module), "SGLangEngine", engine_class)
             super().__init__(*given, **named)
             args = self.args
             authorize_rollout_functions(args)

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.rank.low_memory import SealedLogits
-from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
 def top_tokens(args: Namespace, batch: Mapping[str, Any], logits: Tensor, until: ExitStack) -> Tensor:
@@ -29,15 +29,15 @@ def top_tokens(args: Namespace, batch: Mapping[str, Any], logits: Tensor, until:
         return rows.expand(token_ids.shape) * 0
 
     with torch.no_grad(), ExitStack() as noting:
-        ServingTargets.top_logprobs.wrapper(noting)(note_tokens)
-        ServingTargets.centering_terms.get()(args, batch, numbers)
+        SlimeTargets.top_logprobs.wrapper(noting)(note_tokens)
+        SlimeTargets.centering_terms.get()(args, batch, numbers)
 
-    @ServingTargets.centering_terms.wrapper(until)
+    @SlimeTargets.centering_terms.wrapper(until)
     def terms_of_scores(original: Original, args: Namespace, batch: object, sealed: SealedLogits) -> object:
         """Give score centering the top tokens' logprobs in place of the logits."""
         return original(args, batch, sealed.further_logprobs)
 
-    @ServingTargets.top_logprobs.wrapper(until)
+    @SlimeTargets.top_logprobs.wrapper(until)
     def already_computed(original: Original, rows: Tensor, *_: object, **__: object) -> Tensor:
         """Return the rows, because the softmax is done."""
         return rows

@@ -19,7 +19,7 @@ from trainer_hooks.frameworks.servers.manager import with_mixin
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime_0_4.request_migration import retry_streams
 from trainer_hooks.frameworks.slime_0_4.rollouts import adapt_options, with_megatron_servers
-from trainer_hooks.frameworks.slime_0_4.targets import ServingTargets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 from trainer_hooks.frameworks.slime_0_4.watching import WatchingOwner
 
 logger = logging.getLogger(__name__)
@@ -32,13 +32,13 @@ def use_servers(args: Namespace) -> None:
     adapt_options(args)
     _warn_about_prefix_cache(args)
     if args.rollout_external or args.num_trainer_cells is not None:
-        derive_actor(ServingTargets.manager, with_megatron_servers)
+        derive_actor(SlimeTargets.manager, with_megatron_servers)
         return
-    derive_actor(ServingTargets.manager, lambda base: with_admin_token(with_mixin(_BorrowingManager, base)))
-    derive_actor(ServingTargets.serving_cluster, lambda base: with_megatron_servers(with_cluster_watch(base)))
+    derive_actor(SlimeTargets.manager, lambda base: with_admin_token(with_mixin(_BorrowingManager, base)))
+    derive_actor(SlimeTargets.serving_cluster, lambda base: with_megatron_servers(with_cluster_watch(base)))
     if Settings(args).has_drawn_token and not args.rollout_session_id:
         # slime may find the servers of a failed launch by a digest of all options.
-        args.rollout_session_id = ServingTargets.session_name.get()(Namespace(**vars(args) | {_TOKEN: None}))
+        args.rollout_session_id = SlimeTargets.session_name.get()(Namespace(**vars(args) | {_TOKEN: None}))
     if args.use_fault_tolerance:
         from trainer_hooks.frameworks.slime_0_4.update_retry import use_update_retries
 

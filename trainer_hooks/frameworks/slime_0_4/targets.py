@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import cast
-
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.targets import Feature, Target, Targets
 
 ROLLOUTS, CELLS, AHEAD = Feature.ROLLOUTS, Feature.CELLS, Feature.AHEAD
 LEAN, EXACT, LOW_MEMORY = Feature.LEAN_STEPS, Feature.ON_POLICY, Feature.LOW_MEMORY
 
-ACTOR = "slime.backends.megatron_utils.actor"
-ROLLOUT = "slime.ray.rollout"
+_ACTOR = "slime.backends.megatron_utils.actor"
+_ROLLOUT = "slime.ray.rollout"
 _MODEL = "slime.backends.megatron_utils.model"
 _LOSS = "slime.backends.megatron_utils.loss"
 _BROADCASTING = "slime.backends.megatron_utils.update_weight.update_weight_from_distributed"
@@ -27,7 +24,7 @@ _CONNECT = "connect_rollout_engines_from_distributed(args, group_name, rollout_e
 
 
 class SlimeTargets(Targets):
-    """The rows that v0.3.1 has too, at their places in this release."""
+    """The table of slime v0.4.0 and its main."""
 
     parse_args = Target("slime.utils.arguments", "parse_args")
     validate_args = Target("slime.utils.arguments", "slime_validate_args")
@@ -43,10 +40,10 @@ class SlimeTargets(Targets):
     start_train_actors = Target("slime.ray.actor_group", "RayTrainGroup.create", CELLS)
     reload_from_disk = Target("slime.ray.actor_group", "RayTrainGroup._reload_rollout_weights_from_disk")
 
-    manager = Target(ROLLOUT, "RolloutManager", ROLLOUTS, CELLS)
-    get_rollout_data = Target(ROLLOUT, "RolloutManager._get_rollout_data", CELLS)
+    manager = Target(_ROLLOUT, "RolloutManager", ROLLOUTS, CELLS)
+    get_rollout_data = Target(_ROLLOUT, "RolloutManager._get_rollout_data", CELLS)
     manager_methods = tuple(
-        Target(ROLLOUT, f"RolloutManager.{name}", CELLS)
+        Target(_ROLLOUT, f"RolloutManager.{name}", CELLS)
         for name in ("generate", "eval", "offload", "onload", "onload_weights", "onload_kv")
     )
     split_batch = Target(_BATCHES, "BatchBuilder.split_by_dp", CELLS)
@@ -79,31 +76,31 @@ class SlimeTargets(Targets):
         "slime.ray.train_actor", "TrainRayActor._get_current_node_ip_and_free_port(start_port)", CELLS
     )
     actor_methods = tuple(
-        Target(ACTOR, f"MegatronTrainRayActor.{name}", CELLS)
+        Target(_ACTOR, f"MegatronTrainRayActor.{name}", CELLS)
         for name in ("init", "train", "save_model", "update_weights", "sleep", "wake_up", "_get_rollout_data")
     )
     setup_model = Target(_MODEL, "setup_model_and_optimizer(args, role)", EXACT, LOW_MEMORY, Feature.ROPE_SCALING)
     load_checkpoint = Target(_MODEL, "load_checkpoint", CELLS)
-    load_other_checkpoint = Target(ACTOR, "load_checkpoint", CELLS)
+    load_other_checkpoint = Target(_ACTOR, "load_checkpoint", CELLS)
     save_checkpoint = Target(_MODEL, "save_checkpoint", CELLS)
     get_args = Target(_MODEL, "get_args", CELLS)
-    named_weights = Target(ACTOR, "named_params_and_buffers", CELLS)
-    backups = Target(ACTOR, "TensorBackuper", CELLS)
-    process_rollout_data = Target(ACTOR, "process_rollout_data(rollout_data_ref, dp_rank)", CELLS)
-    train_actor = Target(ACTOR, "MegatronTrainRayActor.train_actor(rollout_id, rollout_data)", LEAN)
-    switch_model = Target(ACTOR, "MegatronTrainRayActor._switch_model(target_tag)", CELLS, LEAN)
-    compute_log_prob = Target(ACTOR, "MegatronTrainRayActor.compute_log_prob(store_prefix)", CELLS, LEAN)
-    forward_only = Target(ACTOR, "forward_only(model, data_iterator)", CELLS, EXACT)
-    train = Target(ACTOR, "train(model, data_iterator)")
+    named_weights = Target(_ACTOR, "named_params_and_buffers", CELLS)
+    backups = Target(_ACTOR, "TensorBackuper", CELLS)
+    process_rollout_data = Target(_ACTOR, "process_rollout_data(rollout_data_ref, dp_rank)", CELLS)
+    train_actor = Target(_ACTOR, "MegatronTrainRayActor.train_actor(rollout_id, rollout_data)", LEAN)
+    switch_model = Target(_ACTOR, "MegatronTrainRayActor._switch_model(target_tag)", CELLS, LEAN)
+    compute_log_prob = Target(_ACTOR, "MegatronTrainRayActor.compute_log_prob(store_prefix)", CELLS, LEAN)
+    forward_only = Target(_ACTOR, "forward_only(model, data_iterator)", CELLS, EXACT)
+    train = Target(_ACTOR, "train(model, data_iterator)")
     train_one_step = Target(
         _MODEL, "train_one_step(rollout_id, step_id, data_iterator, num_microbatches)", CELLS, LEAN, EXACT
     )
     loss_function = Target(_MODEL, "loss_function(args, batch, logits)", CELLS, EXACT, LOW_MEMORY)
     finalize_model_grads = Target(_MODEL, "finalize_model_grads|megatron_finalize_model_grads", CELLS)
-    compute_advantages = Target(ACTOR, "compute_advantages_and_returns", CELLS)
+    compute_advantages = Target(_ACTOR, "compute_advantages_and_returns", CELLS)
     reinforce_returns = Target(_LOSS, "get_reinforce_plus_plus_returns(loss_masks)", CELLS)
     get_log_probs = Target(
-        ACTOR,
+        _ACTOR,
         "get_log_probs_and_entropy(logits, args, unconcat_tokens, total_lengths, response_lengths)",
         *(EXACT, LOW_MEMORY),
     )
@@ -121,12 +118,9 @@ class SlimeTargets(Targets):
     send_to_colocated_engine = Target(_COLOCATED, "_send_to_colocated_engine(ipc_engine, ipc_gather_group)", CELLS)
     repack_weights = Target(_COLOCATED, "post_process_weights(rollout_engines)", CELLS)
 
-
-class ServingTargets(SlimeTargets):
-    """The whole table, with the rows for score centering, `ServingCluster` and slime's own recovery."""
-
     centering_terms = Target(_LOSS, "get_score_centering_terms(args, batch, logits)", LOW_MEMORY)
     top_logprobs = Target(_LOSS, "calculate_topk_log_probs(logits, token_ids)", LOW_MEMORY)
+
     serving_cluster = Target(_SERVING, "ServingCluster", ROLLOUTS)
     cluster_methods = tuple(
         Target(_SERVING, f"ServingCluster.{name}", ROLLOUTS)
@@ -140,13 +134,8 @@ class ServingTargets(SlimeTargets):
     close_startup = Target(_PLACEMENT, "RolloutStartup.close(failed)", CELLS)
     recovery_enabled = Target("slime.ray.training_recovery", "training_recovery_enabled", CELLS)
     group_recovery_enabled = Target("slime.ray.actor_group", "training_recovery_enabled", CELLS)
-    save_position = Target(ROLLOUT, "RolloutManager.save(rollout_id)", CELLS)
-    asks_for_versions = Target(ROLLOUT, "fully_async_metrics_enabled", CELLS)
+    save_position = Target(_ROLLOUT, "RolloutManager.save(rollout_id)", CELLS)
+    asks_for_versions = Target(_ROLLOUT, "fully_async_metrics_enabled", CELLS)
     live_servers = Target(_GENERATION, "get_live_router_workers(router_url)", CELLS)
     source_state = Target("slime.data.data_source", "RolloutDataSource.state_dict", Feature.OPEN_SAMPLES, AHEAD)
     discard_group = Target("slime.rollout.fully_async_rollout", "discard_rollout_group(group)", Feature.OPEN_SAMPLES)
-
-
-def slime_targets() -> type[SlimeTargets]:
-    """Return the table of the installed slime, for the code of this folder that serves v0.3.1 too."""
-    return cast(type[SlimeTargets], adapter().targets)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 from argparse import Namespace
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import ray
@@ -21,7 +20,7 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
 from trainer_hooks.frameworks.slime_0_4.actor import install_guard
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 #: How many server deaths one weight update survives. slime has no restart budget that would bound the retries.
 _DEATHS = 2
@@ -32,7 +31,6 @@ class GuardedActor:
 
     args: Namespace
     weight_updater: Any
-    _repeats = False
 
     def init(self, *args: object, **kwargs: object) -> Any:
         survive_peer_failures()
@@ -47,15 +45,9 @@ class GuardedActor:
 
         return start
 
-    def update_attempt(self, is_retry: bool) -> AbstractContextManager[object]:
-        """Return the context of one attempt at a weight update."""
-        return nullcontext()
-
     def update_weights(self) -> None:
         self._guard.error = None
-        with self.update_attempt(self._repeats):
-            self._repeats = False
-            super().update_weights()  # type: ignore[misc]
+        super().update_weights()  # type: ignore[misc]
 
     def update_failure(self) -> str:
         """Return the first failure of a server in the last update, or ""."""
@@ -64,13 +56,11 @@ class GuardedActor:
     def repeat_update(self) -> None:
         """Make the next update send the same version again."""
         self.weight_updater.weight_version -= 1
-        self._repeats = True
 
 
 class RetryingGroup(actor_group.RayTrainGroup):
     """Replaces slime's `RayTrainGroup`."""
 
-    guard_class = GuardedActor
     _disk_weight_version: int
 
     def __init__(self, *args: object, actor_cls: type | None = None, **kwargs: object) -> None:
@@ -78,7 +68,7 @@ class RetryingGroup(actor_group.RayTrainGroup):
 
         if kwargs.get("role", "actor") == "actor":
             base = actor_cls or MegatronTrainRayActor
-            actor_cls = type(base.__name__, (self.guard_class, base), {})
+            actor_cls = type(base.__name__, (GuardedActor, base), {})
         super().__init__(*args, actor_cls=actor_cls, **kwargs)
 
     def update_weights(self) -> None:
@@ -117,11 +107,11 @@ class RetryingGroup(actor_group.RayTrainGroup):
             self._failure = first_line(error)
 
 
-def use_update_retries(args: Namespace, group: type[RetryingGroup] = RetryingGroup) -> None:
+def use_update_retries(args: Namespace) -> None:
     """Make slime retry a weight update in which a server dies. Call this in the driver.
 
-    It does nothing with trainer cells, --rollout-external, --release-train or --debug-rollout-only.
+    It does nothing with --release-train or --debug-rollout-only.
     """
-    if not (args.num_trainer_cells or args.rollout_external or args.release_train or args.debug_rollout_only):
-        slime_targets().reload_from_disk.get()
-        slime_targets().train_group.replace(group, reason="Survive a server's death in a weight update.")
+    if not (args.release_train or args.debug_rollout_only):
+        SlimeTargets.reload_from_disk.get()
+        SlimeTargets.train_group.replace(RetryingGroup, reason="Survive a server's death in a weight update.")

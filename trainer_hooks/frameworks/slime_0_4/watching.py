@@ -14,7 +14,7 @@ from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
 from trainer_hooks.frameworks.servers.service import ServerService
 from trainer_hooks.frameworks.servers.states import EXIT_S
-from trainer_hooks.frameworks.slime_0_4.targets import slime_targets
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
 def with_watch(manager: type) -> type:
@@ -38,7 +38,7 @@ class _SlimeWatchingManager(WatchingOwner):
     rollout_id: int
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
-        use_engine_spares(slime_targets().start_engines.module, args)
+        use_engine_spares(SlimeTargets.start_engines.module, args)
         super().__init__(args, *more, **named)
         _stop_aborting_dead_servers(self._service)
 
@@ -47,7 +47,7 @@ class _SlimeWatchingManager(WatchingOwner):
 
 
 def _stop_aborting_dead_servers(service: ServerService) -> None:
-    @slime_targets().abort_server.wrapper()
+    @SlimeTargets.abort_server.wrapper()
     async def abort_while_alive(original: Original, url: str, *args: object, **kwargs: object) -> None:
         """Stop when the server is dead. slime would retry /abort_request for a minute."""
         task = asyncio.ensure_future(original(url, *args, **kwargs))

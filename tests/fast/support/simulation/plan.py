@@ -176,7 +176,7 @@ class Plan:
             rollout_external=False,
             rollout_num_gpus_per_engine=1,
             rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
-            data_source_path="slime.rollout.data_source.RolloutDataSource",
+            data_source_path="slime.data.data_source.RolloutDataSource",
             num_rollout=10**6,
             num_critic_only_steps=0,
             output_dir=str(storage.output_dir),
