@@ -36,7 +36,7 @@ PACKED = f"{THREE_PASSES} --use-dynamic-batch-size --max-tokens-per-gpu 128"
 SFT = "--loss-type sft_loss --calculate-per-token-loss --disable-compute-advantages-and-returns"
 CP2 = "--context-parallel-size 2 --cp-comm-type all_gather"
 ALLGATHER_CP = f"{CP2} --allgather-cp --custom-megatron-init-path {__name__}.without_attention"
-WITH_CENTERING = ("slime-v0.4.0", "slime-main")
+WITH_CENTERING = ("slime",)
 #: The job, its options, the ranks, and the frameworks that have these options.
 CASES = {
     "one rank": ("plain", f"{PACKED} --custom-megatron-init-path {__name__}.halve_entropy_coef", 1, ALL),

@@ -138,7 +138,7 @@ async def one_straggler(args, sample, sampling_params):
     return await framework_module("rollout.sglang_rollout").generate(args, sample, sampling_params)
 
 
-@pytest.mark.only("slime-v0.4.0", "slime-main")
+@pytest.mark.only("slime")
 @pytest.mark.parametrize("is_first_alone", [False, True])
 def test_a_fully_asynchronous_rollout_loses_and_repeats_no_group(start, monkeypatch, is_first_alone):
     """With the plugin, a save does not wait for the straggler. slime alone saves the groups that its worker has finished."""

@@ -5,7 +5,7 @@ from argparse import Namespace
 
 import pytest
 
-pytestmark = [pytest.mark.only("slime-v0.4.0", "slime-main"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize(

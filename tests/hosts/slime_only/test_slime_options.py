@@ -9,7 +9,7 @@ from scripts import alone
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
 
-pytestmark = pytest.mark.only("slime-v0.4.0", "slime-main")
+pytestmark = pytest.mark.only("slime")
 ENGINE = "--rollout-backend megatron"
 
 

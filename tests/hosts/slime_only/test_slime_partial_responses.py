@@ -82,7 +82,7 @@ async def generate(args, sample, sampling_params):
     return await asyncio.wait_for(sglang_rollout.generate(args, sample, sampling_params | fixed), 300)
 
 
-CENTERING = [pytest.mark.only("slime-v0.4.0", "slime-main"), pytest.mark.slow]
+CENTERING = [pytest.mark.only("slime"), pytest.mark.slow]
 
 
 @pytest.mark.timeout(LIMIT_S + 60)

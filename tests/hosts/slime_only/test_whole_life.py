@@ -219,7 +219,6 @@ async def with_stragglers(args, sample, sampling_params):
     return await generate(args, sample, sampling_params)
 
 
-@pytest.mark.only("slime-v0.4.0", "slime-main")
 def test_fully_asynchronous_rollouts_do_not_wait_for_a_straggler_and_a_resume_trains_it(job, tmp_path):
     options = f"""--num-rollout {ROLLOUTS} {ENGINE} --rollout-num-gpus 1 --num-gpus-per-node 2 --no-warm-spares
         --rollout-function-path slime.rollout.fully_async_rollout.generate_rollout_fully_async --heartbeat-misses 600
@@ -248,7 +247,6 @@ def fail_once(args, *_):
         raise RuntimeError("the trainer has failed")
 
 
-@pytest.mark.only("slime-v0.4.0", "slime-main")
 def test_without_cells_the_same_command_takes_over_the_servers_that_a_failed_launch_has_left(job, tmp_path):
     """Each launch draws another token, and slime refuses to attach if an option has changed."""
     options = f"""--num-rollout 2 {ENGINE} --rollout-num-gpus 1 --num-gpus-per-node 2
