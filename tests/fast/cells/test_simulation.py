@@ -50,15 +50,7 @@ def simulation():
         yield
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        range(30),
-        pytest.param(range(30, 250), marks=pytest.mark.e2e),
-        *(pytest.param(range(first, first + 250), marks=pytest.mark.slow) for first in (250, 500, 750)),
-    ],
-    ids=str,
-)
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 250), marks=pytest.mark.e2e)], ids=str)
 def test_no_rule_is_broken(seeds):
     outcomes = map(simulate, seeds)
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}

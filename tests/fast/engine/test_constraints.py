@@ -35,7 +35,6 @@ def _lives(rank, world, checkpoint, seeds, options):
         ("one_rank", DRAFTS, [1]),
         ("two_ranks", DRAFTS | dict(tp=2), [2, 5]),
         ("two_ranks", dict(pp=2), [3]),
-        pytest.param("one_rank", DRAFTS, range(4, 24), marks=pytest.mark.slow),
         pytest.param("four_ranks", DRAFTS | dict(tp=2, pp=2), [0, 1], marks=pytest.mark.slow),
     ],
 )

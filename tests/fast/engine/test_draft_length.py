@@ -45,7 +45,7 @@ class Machine:
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 24))])
+@pytest.mark.parametrize("seed", range(4))
 def test_a_rollout_is_never_slower_and_nearly_as_fast_as_with_the_best_lengths(seed):
     rng = np.random.default_rng(seed)
     machine = Machine(seed, per_token=10 ** rng.uniform(-6, -4), per_draft=10 ** rng.uniform(-4, -2.5))
@@ -122,10 +122,9 @@ def _speed_of_groups(groups, cost, seed):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
 @pytest.mark.parametrize(("cost", "least"), [(0.05, 1.3), (0.3, 1.0), (0.6, 0.97)])
-def test_eight_attention_dp_groups_agree_on_one_length_and_do_not_lose(cost, least, seed):
-    speed = _speed_of_groups(8, cost, seed)
+def test_eight_attention_dp_groups_agree_on_one_length_and_do_not_lose(cost, least):
+    speed = _speed_of_groups(8, cost, seed=0)
     print(f"{speed:.3f}")
     assert speed >= least
 

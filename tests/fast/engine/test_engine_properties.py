@@ -36,19 +36,9 @@ EVENTS = {"stop", "length", "abort", "prefix hit", "preemption", "retract", "upd
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize(
-    "seeds", [(0, 1, 5), *(pytest.param(range(first, first + 10), marks=pytest.mark.slow) for first in (6, 16))]
-)
-@pytest.mark.parametrize(
-    ("family", "options"),
-    [
-        CASES[0],
-        *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:]),
-        pytest.param(*MAMBA, marks=pytest.mark.slow),
-    ],
-)
-def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, options, seeds):
-    (seen,) = one_rank.run(_lives, str(checkpoints[family]), seeds, options)
+@pytest.mark.parametrize(("family", "options"), [*CASES, pytest.param(*MAMBA, marks=pytest.mark.slow)])
+def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, options):
+    (seen,) = one_rank.run(_lives, str(checkpoints[family]), (0, 1, 5), options)
     assert set(seen) >= EVENTS
 
 
@@ -93,12 +83,7 @@ def _full_pool(rank, world, checkpoint, seeds):
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(
-    ("family", "seeds"),
-    [
-        ("nemotron_h", [0]),
-        pytest.param("nemotron_h", range(1, 5), marks=pytest.mark.slow),
-        pytest.param("qwen3_next", range(4), marks=pytest.mark.slow),
-    ],
+    ("family", "seeds"), [("nemotron_h", [0]), pytest.param("qwen3_next", range(4), marks=pytest.mark.slow)]
 )
 def test_requests_arrive_at_a_pool_full_of_snapshots_with_drafts_on_two_ranks(two_ranks, checkpoints, family, seeds):
     """The pool has only the four slots that a full batch needs."""

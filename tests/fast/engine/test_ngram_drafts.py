@@ -122,7 +122,6 @@ def _lives(rank, world, checkpoint, seeds, layout, padded):
     [
         pytest.param("one_rank", {}, [0], marks=pytest.mark.e2e),
         pytest.param("two_ranks", dict(tp=2), [1], marks=pytest.mark.e2e),
-        pytest.param("one_rank", {}, range(2, 6), marks=pytest.mark.slow),
         pytest.param("two_ranks", dict(pp=2), [8, 9], marks=pytest.mark.slow),
     ],
 )

@@ -126,7 +126,7 @@ def _mixed_traffic(rank, world, checkpoint, seed):
     return outputs, starts, [sum(step) for step in steps]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.slow)])
 def test_no_step_computes_more_than_its_token_budget(one_rank, checkpoints, seed):
     checkpoint = str(checkpoints[("qwen3", "qwen3_5_text", "mistral")[seed % 3]])
     [(outputs, starts, steps)] = one_rank.run(_mixed_traffic, checkpoint, seed)

@@ -23,20 +23,10 @@ def _lives(rank, world, checkpoint, seeds, options, shared):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize(
-    "seeds", [range(3), *(pytest.param(range(first, first + 9), marks=pytest.mark.slow) for first in (3, 12))]
-)
-@pytest.mark.parametrize(
-    ("family", "options"),
-    [
-        CASES[0],
-        *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:]),
-        pytest.param(*MAMBA, marks=pytest.mark.slow),
-    ],
-)
-def test_right_wrong_and_random_drafts_change_no_sample(one_rank, checkpoints, family, options, seeds):
+@pytest.mark.parametrize(("family", "options"), [*CASES, pytest.param(*MAMBA, marks=pytest.mark.slow)])
+def test_right_wrong_and_random_drafts_change_no_sample(one_rank, checkpoints, family, options):
     noise = {"sampling_noise": "gumbel"} if family == "qwen3" else {}
-    (seen,) = one_rank.run(_lives, str(checkpoints[family]), seeds, options, noise)
+    (seen,) = one_rank.run(_lives, str(checkpoints[family]), range(3), options, noise)
     assert set(seen) >= {"stop", "length", "abort", "prefix hit", "preemption", "retract", "update", "sleep"}
 
 

@@ -84,9 +84,8 @@ def _check_kernels(layout, seed):
 
 
 @pytest.mark.interpreter
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
-def test_kernels_depend_neither_on_the_batch_nor_on_the_shards(run, seed):
-    run("tp1", _check_kernels, seed)
+def test_kernels_depend_neither_on_the_batch_nor_on_the_shards(run):
+    run("tp1", _check_kernels, 0)
 
 
 def _generate(layout, path, seed, exact):

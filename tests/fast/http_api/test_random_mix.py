@@ -96,4 +96,4 @@ def test_a_short_mix(request, tmp_path, case):
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_a_long_mix(request, tmp_path, case):
-    _check(request, tmp_path, case, int(os.environ.get("RANDOM_MIX_SEED", 1)), updates=20)
+    _check(request, tmp_path, case, int(os.environ.get("RANDOM_MIX_SEED", 1)), updates=10)

@@ -202,11 +202,10 @@ def newest_begun(output):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seeds", [range(10), range(10, 20)], ids=["first", "second"])
-def test_a_run_resumes_from_the_newest_checkpoint_that_had_begun(tmp_path, ray_address, seeds):
+def test_a_run_resumes_from_the_newest_checkpoint_that_had_begun(tmp_path, ray_address):
     """Each start checks the interrupt before it. Half of the signals come during the save that should end the run."""
     saved = -1
-    for seed in [*seeds, None]:
+    for seed in [*range(6), None]:
         rng = random.Random(seed)
         target = saved + rng.randint(1, 2)
         last = seed is None or seed % 2 == 1

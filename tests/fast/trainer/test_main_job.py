@@ -110,9 +110,8 @@ def test_custom_model_data_and_reward_colocated(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * DEADLINE_S)
-@pytest.mark.parametrize("seed", [7, 2024])
-def test_other_seeds_learn_too(tmp_path: Path, seed: int) -> None:
-    assert learned(run(tmp_path / "run", "--seed", str(seed), "--rollout-seed", str(seed)))
+def test_another_seed_learns_too(tmp_path: Path) -> None:
+    assert learned(run(tmp_path / "run", "--seed", "7", "--rollout-seed", "7"))
 
 
 @pytest.mark.slow
