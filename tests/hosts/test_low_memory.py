@@ -57,7 +57,9 @@ CASES = {
     "centering, allgather": ("centered", f"{SCORE_CENTERING} {ALLGATHER_CP}", 2, WITH_CENTERING),
     "centering, recomputed": ("centered", f"{SCORE_CENTERING} --recompute-loss-function", 1, WITH_CENTERING),
 }
-#: The default tests of Miles, which CI runs.
+#: Every case runs in float32, whose tolerance is tighter. These also cover the rounding of logits in bfloat16.
+IN_BFLOAT16 = ("one rank", "tp", "cp", "recomputed", "critic", "centering", "centering, tp")
+#: The cases without the mark `slow`.
 QUICK = {("one rank", "bfloat16"), ("tp", "float32"), ("centering", "float32")}
 
 
@@ -94,7 +96,7 @@ def halve_entropy_coef(args):
 
 def _cases():
     for name, (*_, hosts) in CASES.items():
-        for dtype in TOLERANCE:
+        for dtype in TOLERANCE if name in IN_BFLOAT16 else ["float32"]:
             marks = [pytest.mark.only(*hosts), *([] if (name, dtype) in QUICK else [pytest.mark.slow])]
             yield pytest.param(name, dtype, marks=marks)
 
