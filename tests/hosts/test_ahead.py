@@ -19,7 +19,7 @@ from trainer_hooks.frameworks.checkpoints.data_position import with_early_positi
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.server_protocols import flattened
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(120)]
 
 
 async def reward_that_hangs_in_rollout_2(args, sample):

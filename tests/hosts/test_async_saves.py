@@ -11,6 +11,8 @@ from slow_writes import ASYNC, differing, reloaded, save_while_training, slow_wr
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import background, directories
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 #: Only this release forks a writer for each save, which shares the staging buffers. The others have a persistent worker.
 forked_writer = pytest.mark.only("miles-v0.1.0")
 SHARED = "optimizer", pytest.param("staging", marks=[pytest.mark.slow, forked_writer])

@@ -17,6 +17,8 @@ from worlds import IS_MILES, Harness, Weights, call, distance, train, weights
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
 
+pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+
 slime = pytest.mark.only("slime")
 
 WHITENED = ("--normalize-advantages", "--use-dynamic-batch-size", "--max-tokens-per-gpu", "128")

@@ -19,7 +19,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 
-pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles"), pytest.mark.timeout(3 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow, pytest.mark.timeout(3 * LIMIT_S)]
 ROLLOUTS = 8
 ASYNC = f"--num-rollout {ROLLOUTS} --async-save --use-persistent-ckpt-worker"
 
