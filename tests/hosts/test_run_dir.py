@@ -165,7 +165,7 @@ def test_a_dry_run_prints_only_the_plan_and_harmful_changes_are_refused(experime
         wait()
         run.stop()
     smaller = "--rollout-batch-size 2 --global-batch-size 4"
-    assert "from 64 to 32 samples" in (message := refusal(run, smaller)) and "add --lr-decay-iters 12" in message
+    assert "--min-lr at step 8" in (message := refusal(run, smaller)) and "pass --lr-decay-iters 12" in message
     run.launch(f"{smaller} --lr-decay-iters 12 --seed 7 --dry-run")
     assert "--seed 1234 (now 7)" in run.plan()["Changes"] and run.plan()["Next learning rate"].startswith("0.00025, ")
     assert "first-secret" not in run.log.read_text() and "consumed_train_samples" not in run.log.read_text()

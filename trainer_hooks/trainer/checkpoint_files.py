@@ -24,6 +24,7 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
 from trainer_hooks.events.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.events.log import iter_events
 from trainer_hooks.migrations.built_in import migrate_data_position, migrate_rank_state, migrate_run_state
+from trainer_hooks.runs.schedule import check_schedule
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.options import build_parser, training_dtype
 from trainer_hooks.trainer.spill import Spill
@@ -192,7 +193,7 @@ def check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     for role in ("actor", "critic") if args.use_critic else ("actor",):
         if files := state["files"].get(role):
             _check_weights(args, checkpoint / role, sorted(files), critic=role == "critic")
-            check_schedule(args, mapped_rank(checkpoint / role / min(files))["scheduler"], state["rollout_id"] + 1)
+            check_decay(args, role, mapped_rank(checkpoint / role / min(files))["scheduler"], state["rollout_id"] + 1)
     changed = changed_settings(state.get("configs", {}), model_configs(args))
     if changed and (goes_on(args) or saves_where_it_loads(args)):
         raise ValueError(
@@ -204,21 +205,18 @@ def check_load(args: argparse.Namespace, prompts: PromptData) -> None:
         Spill(Path(args.output_dir) / "spill", args).check_formats()
 
 
-def check_schedule(args: argparse.Namespace, saved: Mapping[str, Any], start: int) -> None:
-    """Raise ValueError if the learning rate's decay ends early only because the command differs from the `saved` one.
-
-    The schedule counts optimizer steps, so fewer steps per rollout shorten it while its position stays.
-    """
-    taken, left = saved["num_steps"], (args.num_rollout - start) * args.num_steps_per_rollout
-    old_end = math.inf if saved["lr_decay_style"] == "constant" else saved["lr_decay_steps"]
-    length = max(args.lr_decay_iters or args.num_rollout * args.num_steps_per_rollout, saved["lr_warmup_steps"] + 1)
-    end = math.inf if args.lr_decay_style == "constant" else length
-    needed = taken + (1 if args.lr_decay_iters else left)
-    if left > 0 and taken < old_end != end < needed:
-        raise ValueError(
-            f"{load_option(args)}: the checkpoint has taken {taken} optimizer steps and {left} are left, but with this "
-            f"command the learning rate has decayed to --min-lr after step {end}; pass --lr-decay-iters {taken + left}"
-        )
+def check_decay(args: argparse.Namespace, role: str, saved: Mapping[str, Any], first_rollout: int) -> None:
+    """Raise ValueError if this command ends a role's decay too early. `saved` is the state of that role's scheduler."""
+    warmup = args.lr_warmup_iters if role == "actor" else args.critic_lr_warmup_iters
+    if role == "actor" and args.use_critic:
+        first_rollout = max(first_rollout, args.num_critic_only_steps)
+    check_schedule(
+        saved,
+        style=args.lr_decay_style,
+        decay_end=max(args.lr_decay_iters or args.num_rollout * args.num_steps_per_rollout, warmup + 1),
+        is_typed=bool(args.lr_decay_iters),
+        remaining=(args.num_rollout - first_rollout) * args.num_steps_per_rollout,
+    )
 
 
 def _check_weights(args: argparse.Namespace, directory: Path, files: list[str], *, critic: bool) -> None:

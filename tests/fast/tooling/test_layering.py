@@ -28,6 +28,7 @@ LAYERS = {
     "trainer_hooks": [
         "migrations",
         "events samples",
+        "runs",
         "failures arguments",
         "cells stop",
         "audit view run_base",

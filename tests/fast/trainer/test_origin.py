@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.trainer.checkpoint_files import check_schedule, checkpoint_of, goes_on, loadable, loaded_state
+from trainer_hooks.trainer.checkpoint_files import check_decay, checkpoint_of, goes_on, loadable, loaded_state
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.origin import choose_start
 
@@ -169,6 +169,7 @@ def test_runs_that_an_earlier_release_has_rolled_back_or_branched_resume(begin):
         ("--lr-decay-iters 16", {}, 32),
         ("--lr-decay-iters 10", {"lr_decay_steps": 10}, None),
         ("--lr-decay-iters 10", {"lr_decay_steps": 10, "lr_decay_style": "constant"}, 32),
+        ("--num-steps-per-rollout 2", {"lr_decay_steps": 16}, 24),
     ],
 )
 def test_a_schedule_that_ends_only_through_a_change_is_refused(options, saved, remedy):
@@ -176,7 +177,7 @@ def test_a_schedule_that_ends_only_through_a_change_is_refused(options, saved, r
     args = parse_args(f"--lr-decay-style cosine --num-rollout 8 --num-steps-per-rollout 4 {options}".split())
     saved = dict(num_steps=16, lr_decay_steps=32, lr_decay_style="cosine", lr_warmup_steps=0) | saved
     if remedy is None:
-        check_schedule(args, saved, 4)
+        check_decay(args, "actor", saved, 4)
         return
     with pytest.raises(ValueError, match=f"has decayed to --min-lr .* pass --lr-decay-iters {remedy}$"):
-        check_schedule(args, saved, 4)
+        check_decay(args, "actor", saved, 4)

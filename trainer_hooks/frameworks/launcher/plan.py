@@ -49,6 +49,7 @@ class Plan:
             self._changes, self._rate = changed_options(start.roles), next_rate(start)
             check_finished(args, start, self._changes)
         elif not view(args).debug_rollout_only:
+            next_rate(start)  # Only for its check: without cells, Megatron rejects most changes of the schedule.
             check_reference(start)
 
     def describe(self, args: Namespace) -> str:
