@@ -92,6 +92,7 @@ def _losses(rank: FrameworkRank) -> None:
 
     Padding samples get a loss of 0.
     """
+    from megatron.core.transformer.experimental_attention_variant.dsa import DSAIndexerLossAutoScaler
     from megatron.core.transformer.moe.moe_utils import MoEAuxLossAutoScaler
     from megatron.core.transformer.multi_token_prediction import MTPLossAutoScaler
     from megatron.core.utils import get_model_config
@@ -122,7 +123,7 @@ def _losses(rank: FrameworkRank) -> None:
             log["values"][0] += data.skipped.weights[step] / (data.counts[step] * len(data.boxes) * rank.num_cells)
         return value, normalizer, log
 
-    for scaler in (MoEAuxLossAutoScaler, MTPLossAutoScaler):
+    for scaler in (DSAIndexerLossAutoScaler, MoEAuxLossAutoScaler, MTPLossAutoScaler):
 
         @wrapper_of(scaler, "backward")
         def backward_over_cells(original: Original, context: object, gradient: Tensor) -> tuple[Tensor, Tensor]:
