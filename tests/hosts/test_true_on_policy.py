@@ -445,15 +445,23 @@ def test_layouts_change_no_logprob_and_the_option_no_gradient(request, job, opti
 
 @pytest.mark.only("slime")
 def test_experts_that_each_tp_rank_holds_whole_are_trained_as_on_one_rank(experts):
-    """With neither EP nor expert TP, megatron-core leaves each TP rank's experts the gradient of its own tokens."""
-    common = "--make-vocab-size-divisible-by 2"
-    first, second = (rank["weights"] for rank in record(experts, f"{common} {TP2} --expert-tensor-parallel-size 1", 2))
-    (alone,) = record(experts, common)
+    """With neither EP nor expert TP, each TP rank runs all experts on its own tokens. The norm counts them once."""
+
+    def weights_and_norms(options, ranks):
+        with started(experts, f"--make-vocab-size-divisible-by 2 {options}", ranks) as host:
+            call(host.worlds, "train", 0, host.batch(0, dp_size=1))
+            logged = call(host.worlds, "metrics")[0][0]
+            norms = [metrics["train/grad_norm"] for metrics in logged if "train/grad_norm" in metrics]
+            return [rank["weights"] for rank in call(host.worlds, "recorded")[0]], norms
+
+    (first, second), norms = weights_and_norms(f"{TP2} --expert-tensor-parallel-size 1", 2)
+    (alone,), right_norms = weights_and_norms("", 1)
+    assert len(norms) == 2 and norms == pytest.approx(right_norms, rel=1e-4)
     names = [name for name in first if ".experts." in name]
     assert names
     for name in names:
         assert np.array_equal(first[name], second[name]), name
-        assert abs(first[name] - alone["weights"][name]).max() < 1e-5, name
+        assert abs(first[name] - alone[name]).max() < 1e-5, name
 
 
 def test_what_is_not_covered_is_rejected_by_name(experts):

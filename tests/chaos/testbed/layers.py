@@ -54,7 +54,8 @@ class GroupedLinear(torch.nn.Module):
         for i in range(count):
             weight: Any = torch.nn.Parameter(torch.empty(rows, columns, dtype=config.params_dtype).normal_(0, 0.02))
             # If False, the gradient is reduced over the expert data-parallel group.
-            weight.allreduce = config.expert_model_parallel_size == 1
+            has_own_tp = config.expert_tensor_parallel_size != config.tensor_model_parallel_size
+            weight.allreduce = config.expert_model_parallel_size == 1 and not has_own_tp  # As in `TEGroupedLinear`.
             weight.tensor_model_parallel = False
             self.register_parameter(f"weight{i}", weight)
 

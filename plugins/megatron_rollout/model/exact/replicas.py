@@ -38,12 +38,11 @@ def equalize_replica_gradients(chunks: Iterable[Module], tp: dist.ProcessGroup) 
         return
     first_rank = dist.get_global_rank(tp, 0)  # megatron-core's gradient norm also counts that rank's copy.
     for chunk in chunks:
-        for name, parameter in chunk.named_parameters():
+        for parameter in chunk.parameters():
             gradient = getattr(parameter, "main_grad", None)
-            if gradient is None or not getattr(parameter, "allreduce", True):  # With EP, experts have their own group.
-                continue
-            if ".experts." in name:
-                # Without EP and expert TP, each TP rank runs all experts on its own tokens, and nothing adds them up.
-                dist.all_reduce(gradient, group=tp)
-            elif not getattr(parameter, "tensor_model_parallel", False):
+            # Experts without expert TP have their own data-parallel group, which includes the TP ranks.
+            is_replicated = getattr(parameter, "allreduce", True) and not getattr(
+                parameter, "tensor_model_parallel", False
+            )
+            if gradient is not None and is_replicated:
                 dist.broadcast(gradient, first_rank, group=tp)
