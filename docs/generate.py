@@ -85,7 +85,7 @@ def rejected_options() -> Iterator[str]:
         if adapter.faults:
             yield f"\n### {adapter.release}\n\n| Options | Fault | Upstream | The launcher |\n| --- | --- | --- | --- |"
         for fault in adapter.faults:
-            outcome = "Corrects it." if fault.correction else f"Refuses it; {fault.remedy}."
+            outcome = f"Refuses it; {fault.remedy}." if fault.remedy else "Corrects it."
             yield _row(fault.options, f"{fault.effect[0].upper()}{fault.effect[1:]}.", fault.upstream, outcome)
 
 

@@ -1,5 +1,6 @@
 """slime's weight updates reach SGLang's policy, and a draft model only if that is the policy's MTP head."""
 
+import json
 import pickle
 from argparse import Namespace
 from base64 import b64encode
@@ -28,13 +29,15 @@ UPDATES = {
 }
 
 
-def client(engine_class, port):
-    engine = engine_class(Namespace(), 0)
+def client(engine_class, port, draft="/draft"):
+    """Return slime's client of a server whose group in --sglang-config names the draft model."""
+    args = Namespace(hf_checkpoint="/policy", sglang_speculative_draft_model_path=None, enable_mtp_training=False)
+    engine = engine_class(args, 0, sglang_overrides={"speculative-draft-model-path": draft})
     engine.node_rank, engine.server_host, engine.server_port = 0, "127.0.0.1", port
     return engine
 
 
-def updated_models(engine_class, source, monkeypatch):
+def updated_models(engine_class, source, monkeypatch, draft="/draft"):
     """Pass an update from slime's client through SGLang's request parser and scheduler, and name the models that load it."""
     from sglang.srt.managers import io_struct
     from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
@@ -62,7 +65,7 @@ def updated_models(engine_class, source, monkeypatch):
 
     monkeypatch.setattr(requests, "post", post)
     monkeypatch.setattr(torch.distributed, "barrier", lambda group: None)
-    getattr(client(engine_class, 0), f"update_weights_from_{source}")(*arguments)
+    getattr(client(engine_class, 0, draft), f"update_weights_from_{source}")(*arguments)
     return loaded
 
 
@@ -72,6 +75,7 @@ def test_only_the_policy_loads_an_update(monkeypatch):
     assert "draft" in updated_models(stock, "tensor", monkeypatch)
     for source in UPDATES:
         assert updated_models(target_only(stock), source, monkeypatch) == ["target"]
+    assert "draft" in updated_models(target_only(stock), "tensor", monkeypatch, draft=None), "an MTP head is updated"
 
 
 @pytest.mark.slow
@@ -119,3 +123,14 @@ def is_protected(argv):
 def test_only_a_separate_draft_model_is_kept(dense, given, expected):
     more = given.format("--sglang-speculative-draft-model-path", dense).split()
     assert alone(is_protected, options(dense, *more, generates=True)) == expected
+
+
+@pytest.mark.parametrize("is_updated", [True, False])
+def test_a_draft_model_of_a_server_group_is_kept_and_its_update_through_a_disk_refused(dense, tmp_path, is_updated):
+    group = {"worker_type": "regular", "num_gpus": 1, "overrides": {"speculative_draft_model_path": "/drafter"}}
+    model = {"name": "actor", "update_weights": is_updated, "server_groups": [group]}
+    (file := tmp_path / "servers.yaml").write_text(json.dumps({"sglang": [model]}))
+    argv = options(dense, "--sglang-config", str(file), "--rollout-num-gpus", "1", generates=True)
+    assert alone(is_protected, argv) == is_updated
+    error = alone(start, [*argv, "--update-weight-transport", "disk", "--update-weight-disk-dir", str(tmp_path)]).error
+    assert "into the draft model too" in error if is_updated else not error

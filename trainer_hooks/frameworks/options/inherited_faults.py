@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import importlib.util
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
+from itertools import accumulate
 from pathlib import Path
+from typing import Any
 
 from megatron_rollout.config.flags import raise_if
+from megatron_rollout.patches import Original, patched, wrapper_of
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.options.zero_advantages import is_built_in_tis
 
 #: The rewards whose graders look for the box, or for another marker, in what the prefix `boxed_` has left of a response.
@@ -25,14 +30,15 @@ _GRADED_WITHOUT_BOX = ("boxed_math", "boxed_deepscaler", "boxed_gemma_math", "bo
 
 @dataclass(frozen=True, kw_only=True)
 class Fault:
-    """A wrong result of a release. It has either a `remedy` for its refusal, or a `correction`.
+    """A wrong result of a release. The launcher refuses it with the `remedy`, unless it has a `correction`.
 
     Attributes:
         options: The options that cause it, as the user reads them. `applies` tests a role's options for them.
         upstream: The pull request that describes it.
         file: The file with the fault, from the checkout's root.
         has: Text of that file which upstream's correction removes. Otherwise `lacks` is text that it adds.
-        correction: The path of the init hook that corrects it in each train actor.
+        correction: The path of the init hook that corrects it in each train actor, or a function that the driver calls
+            with the options. If the fault has a `remedy` too, that function arranges a refusal once the samples show it.
     """
 
     options: str
@@ -43,7 +49,7 @@ class Fault:
     has: str = ""
     lacks: str = ""
     remedy: str = ""
-    correction: str = ""
+    correction: str | Callable[[Namespace], None] = ""
 
     def is_in_source(self) -> bool:
         package, _, rest = self.file.partition("/")
@@ -52,18 +58,20 @@ class Fault:
         source = b"".join(file.read_bytes() for file in files if file.is_file())
         return self.has.encode() in source if self.has else self.lacks.encode() not in source
 
+    def refusal(self) -> str:
+        return f"{self.options}: in this {adapter().package}, {self.effect} ({self.upstream}); {self.remedy}"
+
 
 def handle_inherited_faults(args: Namespace) -> None:
     """Add the corrections that this run needs. Raise ConfigError for the faults that we do not correct."""
     roles = options_by_role(args).values()
     faults = [fault for fault in adapter().faults if any(map(fault.applies, roles)) and fault.is_in_source()]
-    raise_if(
-        f"{fault.options}: in this {adapter().package}, {fault.effect} ({fault.upstream}); {fault.remedy}"
-        for fault in faults
-        if not fault.correction
-    )
+    raise_if(fault.refusal() for fault in faults if not fault.correction)
     for fault in faults:
-        add_init_hook(args, fault.correction)
+        if callable(fault.correction):
+            fault.correction(args)
+        else:
+            add_init_hook(args, fault.correction)
 
 
 def weights_without_tis(file: str, remedy: str) -> Fault:
@@ -117,3 +125,58 @@ def experts_without_ep(remedy: str) -> Fault:
         has="not (self.is_expert and self.expert_parallel)",
         remedy=f"raise --expert-model-parallel-size, or {remedy}",
     )
+
+
+def has_separate_draft_model(args: Namespace, server: Mapping[str, Any]) -> bool:
+    """Return whether an SGLang server has a draft model that is not the policy's MTP head.
+
+    `server` has the options that its group in --sglang-config overrides.
+    """
+    server = {name.replace("-", "_"): value for name, value in server.items()}
+    path = server.get("speculative_draft_model_path", view(args)["sglang_speculative_draft_model_path"])
+    return path not in (None, view(args).hf_checkpoint, server.get("model_path")) and not args.enable_mtp_training
+
+
+def draft_from_disk(option: str, applies: Callable[[Namespace], object], file: str, remedy: str) -> Fault:
+    """Return the fault of the weight updates through a disk that `option` selects, and whose request is in `file`."""
+    return Fault(
+        options=f"{option} with a separate draft model in SGLang",
+        effect="SGLang loads the policy's files into the draft model too, which then guesses badly",
+        upstream="SGLang cannot limit that request to one model",
+        applies=lambda args: not wants_megatron(args) and applies(args),
+        file=file,
+        has='"update_weights_from_disk"',
+        remedy=f"{remedy}, or leave out the draft model",
+    )
+
+
+def skip_bucket_padding(args: Namespace) -> None:
+    """Make Megatron find each parameter's optimizer state in its gathered buffers, which lack the buckets' padding."""
+
+    @wrapper_of(
+        "megatron.core.optimizer.distrib_optimizer.DistributedOptimizer", "sharded_param_state_fully_reshardable"
+    )
+    def with_unpadded_offsets(original: Original, optimizer: Any, *arguments: object, **options: object) -> object:
+        """Save each parameter's own master weights and moments, also after a padded bucket."""
+        with ExitStack() as patches:
+            for buffer in optimizer.buffers:
+                paddings = (bucket.grad_data.numel() - bucket.numel_unpadded for bucket in buffer.buckets)
+                before = list(accumulate(paddings, initial=0))
+                offsets = {
+                    parameter: (start - before[bucket], end - before[bucket], bucket)
+                    for parameter, (start, end, bucket) in buffer.param_index_map.items()
+                }
+                patches.enter_context(patched(buffer, "param_index_map", offsets, reason="Leave out the padding."))
+            return original(optimizer, *arguments, **options)
+
+
+#: Both frameworks' images have it. slime's --use-fault-tolerance sets the option itself.
+PADDED_BUCKETS = Fault(
+    options="--dist-ckpt-optim-fully-reshardable",
+    effect="after a padded gradient bucket, Megatron saves the master weights and moments at shifted positions",
+    upstream="NVIDIA/Megatron-LM#5077",
+    applies=lambda args: view(args)["dist_ckpt_optim_fully_reshardable"],
+    file="megatron/core/optimizer/distrib_optimizer.py",
+    has="[state_key][param_world_start:param_world_end]",
+    correction=f"{__name__}.skip_bucket_padding",
+)

@@ -46,6 +46,7 @@ class SlimeTargets(Targets):
         Target(_ROLLOUT, f"RolloutManager.{name}", CELLS)
         for name in ("generate", "eval", "offload", "onload", "onload_weights", "onload_kv")
     )
+    normalize_rewards = Target(_BATCHES, "BatchBuilder._post_process_rewards(samples)")
     split_batch = Target(_BATCHES, "BatchBuilder.split_by_dp", CELLS)
     build_dp_schedule = Target(_BATCHES, "build_dp_schedule(total_lengths, global_batch_size, rollout_indices)", CELLS)
     tensorize = Target(_BATCHES, "tensorize_rollout_data_for_training", CELLS)
@@ -138,4 +139,5 @@ class SlimeTargets(Targets):
     asks_for_versions = Target(_ROLLOUT, "fully_async_metrics_enabled", CELLS)
     live_servers = Target(_GENERATION, "get_live_router_workers(router_url)", CELLS)
     source_state = Target("slime.data.data_source", "RolloutDataSource.state_dict", Feature.OPEN_SAMPLES, AHEAD)
+    generate_async_group = Target("slime.rollout.fully_async_rollout", "generate_and_rm_group(args, group)")
     discard_group = Target("slime.rollout.fully_async_rollout", "discard_rollout_group(group)", Feature.OPEN_SAMPLES)
