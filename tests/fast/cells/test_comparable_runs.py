@@ -26,7 +26,7 @@ def test_a_weight_update_waits_for_no_poll_of_the_servers(seed):
 
 @pytest.mark.parametrize("delay_s", [2.0, 10.0, 30.0], ids=["in a step", "in a save", "in a generation"])
 @pytest.mark.parametrize(
-    ("phase", "cause", "limit_s"), [("train", "hang", 1200), ("refit", "hang", 1320), ("save", "stalled_save", 3600)]
+    ("phase", "cause", "limit_s"), [("train", "hang", 1200), ("refit", "hang", 1320), ("save", "stalled_save", 600)]
 )
 def test_a_hang_of_the_last_cell_costs_its_phases_timeout_whenever_it_is_due(
     monkeypatch, delay_s, phase, cause, limit_s

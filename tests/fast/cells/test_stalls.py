@@ -88,11 +88,18 @@ def test_the_only_cell_gets_ten_minutes_if_it_stops_in_a_save():
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("seconds", [None, 300.0, 900.0])
-def test_the_only_cell_gets_the_limit_of_a_save_while_the_storage_answers(seconds):
-    limit_s = max(seconds or 3600, 600)
-    stall = stall_of(hangs.Hang("save", "request", cells=1), cell_save_timeout=seconds)
-    assert limit_s - 20 <= stall.detection_s <= limit_s + 120
+@pytest.mark.parametrize(
+    ("rollout", "save_s", "seconds", "limit_s"),
+    [(1, 20, None, 600), (1, 150, None, None), (1, 500, None, 3600), (0, 30, None, 3600), (1, 150, 900.0, 900)],
+)
+def test_the_only_cell_gets_ten_times_its_slowest_save_while_the_storage_answers(
+    rollout, save_s, seconds, limit_s, monkeypatch
+):
+    plan = hangs.timed_plan
+    monkeypatch.setattr(hangs, "timed_plan", lambda *given, **named: replace(plan(*given, **named), save_s=save_s))
+    stall = stall_of(hangs.Hang("save", "request", rollout, cells=1), cell_save_timeout=seconds)
+    limit_s = limit_s or 10 * next(event["seconds"] for event in stall.events if event.kind == "checkpoint")
+    assert limit_s - 20 <= stall.detection_s - save_s <= limit_s + 120  # The other rank still writes its shard.
 
 
 @pytest.mark.e2e

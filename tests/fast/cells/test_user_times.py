@@ -171,7 +171,7 @@ def test_a_stall_with_nothing_to_restart_from_goes_on_for_four_hours(monkeypatch
 @pytest.mark.parametrize("kind", ["stalled", "mounts_stalled"])
 def test_a_storage_outage_of_three_hours_costs_no_restart(cells, kind):
     result = run(fault(kind, 2, phase="save", duration_s=3 * HOUR), hours=6, cells=cells)
-    # The only cell is restarted after an hour if the driver can write, because its own process may be what hangs.
+    # The only cell is restarted if the driver can write, because its own process may be what hangs.
     assert result["restarts"] == (cells == 1 and kind == "mounts_stalled") * 2 and not result["ending"]
     assert result["rollouts"] >= 6
 

@@ -30,10 +30,12 @@ if TYPE_CHECKING:
 
 #: Seconds between two checks of the files' size, and the timeout of the driver's own test write to the storage.
 _POLL_S = 10.0
+#: The last cell may write nothing for this many times the duration of the slowest earlier save.
+_SLOWEST_OF_LAST_CELL = 10.0
 
 
 class _Members(Protocol):
-    """The part of `Membership` that a save needs."""
+    """The part of `Membership` that a save needs. A cell without a heartbeat counts as responsive."""
 
     role: str
 
@@ -61,8 +63,8 @@ class SaveWatch:
     """Runs a save on one cell of a group at a time, and lets another cell take over if that one dies or hangs.
 
     A save may take any time while its files grow. If they stop growing, the cell is killed after an adaptive timeout.
-    The last cell gets `save_stall_s` instead, but at least `last_cell_s`. If it sends no heartbeats either, it gets
-    only `last_cell_s`.
+    The last cell gets ten times the duration of the slowest earlier save, but at least `last_cell_s`. If it sends no
+    heartbeats either, it gets only `last_cell_s`. Until a save has been measured, each cell gets `save_stall_s`.
 
     If the storage itself is unresponsive, the save waits for up to `outage_s`. To find that out, the driver makes a
     test write before it kills the last cell.
@@ -77,6 +79,7 @@ class SaveWatch:
         self._timeouts = timeouts
         self._limit = limits_by_phase(timeouts)[Phase.SAVE]
         self._outage_s = max(timeouts.save_stall_s, timeouts.outage_s)
+        self._slowest_save_s: float | None = None
         self._stalled_at = -math.inf
         #: For how much longer the cells may write nothing while the storage is suspect.
         self._allowance_s = 0.0
@@ -91,13 +94,9 @@ class SaveWatch:
             cell = prefer if prefer in live else live[0]
             started = [settle(cell, actor) for actor in cell.actors] if cell is interrupted else begin(cell)
             calls = dict(zip(cell.actors, started, strict=True))
-            assert cell.heartbeat is not None
-            cell.heartbeat.pulse.is_saving = True
             is_suspect = time.monotonic() - self._stalled_at < self._timeouts.outage_s
-            try:
+            with _saving(cell):
                 stalled_s = self._await(cell, started, directories, is_suspect)
-            finally:
-                cell.heartbeat.pulse.is_saving = False
             if stalled_s:
                 self._end_stall(cell, stalled_s, is_suspect)
             elif any(is_interrupted(outcome(call)) for call in finished_calls(list(started), 0.0)):
@@ -131,16 +130,18 @@ class SaveWatch:
             own_part_s = self._allowance_s if is_last_cell else self._allowance_s / 2
             return _Limits(max(shortest_s, self._allowance_s), max(shortest_s, own_part_s), timeouts.last_cell_s)
         if is_last_cell:  # A false alarm would restart the run.
-            return _Limits(self._outage_s, max(timeouts.save_stall_s, timeouts.last_cell_s), timeouts.last_cell_s)
+            slowest_s = math.inf if self._slowest_save_s is None else self._slowest_save_s
+            adaptive_s = min(timeouts.save_stall_s, max(_SLOWEST_OF_LAST_CELL * slowest_s, timeouts.save_margin_s))
+            return _Limits(self._outage_s, max(adaptive_s, timeouts.last_cell_s), timeouts.last_cell_s)
         return _Limits(timeouts.save_stall_s, self._limit.seconds(), math.inf)
 
     def _await(self, cell: Cell, calls: Sequence[ObjectRef], directories: Sequence[str], is_suspect: bool) -> float:
         """Wait for a cell's save calls. Return 0 when they have ended, or its seconds without a write if the cell hangs."""
-        assert cell.heartbeat is not None
         poll_s = min(_POLL_S, self._limit.seconds() / 4)
         silent = Stopwatch(poll_s)
         unexplained = Stopwatch(poll_s)
         frozen = Stopwatch(poll_s)
+        began = time.monotonic()
         slowest_s = 0.0
         for has_grown in _looks(calls, directories, poll_s):
             slowest_s = max(slowest_s, unexplained.read())
@@ -149,7 +150,7 @@ class SaveWatch:
                 unexplained.restart()
                 frozen.restart()
                 continue
-            if cell.heartbeat.responsive:
+            if cell.heartbeat is None or cell.heartbeat.responsive:
                 frozen.restart()
             limits = self._limits(cell, is_suspect)
             if unexplained.read() > limits.unexplained_s / 2 and not _storage_answers(directories):
@@ -159,7 +160,20 @@ class SaveWatch:
                 return silent.read()
         if cell.alive:
             self._limit.observe(slowest_s)
+            self._slowest_save_s = max(self._slowest_save_s or 0.0, time.monotonic() - began)
         return 0.0
+
+
+@contextlib.contextmanager
+def _saving(cell: Cell) -> Iterator[None]:
+    """Let a cell miss its heartbeats within the block, if it sends any."""
+    if cell.heartbeat is not None:
+        cell.heartbeat.pulse.is_saving = True
+    try:
+        yield
+    finally:
+        if cell.heartbeat is not None:
+            cell.heartbeat.pulse.is_saving = False
 
 
 def await_writes(calls: Iterable[ObjectRef], directories: Sequence[str], limit_s: Callable[[], float]) -> bool:
