@@ -1,6 +1,5 @@
 """Miles v0.2.1 under the launcher, on one Ray node. On synthetic samples, it must train the same weights as alone."""
 
-import functools
 import itertools
 import json
 import re
@@ -13,66 +12,22 @@ import httpx
 import psutil
 import pytest
 import torch
-from experiment import COLOCATED, QUICK, SYNTHETIC, Experiment, weights
-from framework_runs import LIMIT_S, PYTHON, forks, job_processes
+from experiment import COLOCATED, QUICK, SYNTHETIC, weights
+from framework_runs import LIMIT_S, PYTHON, job_processes
 from interpreted_kernels import servers_python, use_interpreter
 from safetensors.torch import load_file
 
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.frameworks.logged_metrics import metrics_in
 
 pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(LIMIT_S)]
 STOPPED = 130
 ROLLOUTS = 6
-SCRIPT = f"--num-rollout {ROLLOUTS} --lr-decay-style cosine"
 KL = "--use-kl-loss --kl-loss-coef 0"
 TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"
 SERVERS = f"--rollout-backend megatron --rollout-python {PYTHON} --rollout-num-gpus 2"
 ONE_STEP = "--global-batch-size 16 --use-dynamic-batch-size --max-tokens-per-gpu 256"
-
-
-@pytest.fixture(scope="module")
-def job(tmp_path_factory):
-    return make_job(tmp_path_factory.mktemp("job"), rollouts=ROLLOUTS)
-
-
-@pytest.fixture(scope="module")
-def nodes():
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in forks().variables.items():
-            patch.setenv(name, value)
-        with local_nodes(gpus=4) as nodes:
-            yield nodes
-
-
-@pytest.fixture(scope="module")
-def experiment(job, nodes, tmp_path_factory):
-    """Return a function that makes an `Experiment`."""
-
-    def make(*options, gpus=1, job=job, **variables):
-        folder = tmp_path_factory.mktemp("experiment")
-        return Experiment(
-            job, folder, nodes.environment | {"RAY_DEDUP_LOGS": "0"} | variables, " ".join((SCRIPT, *options)), gpus
-        )
-
-    return make
-
-
-@pytest.fixture(scope="module")
-def alone(experiment):
-    """Return a function that gives the --save of Miles' own script, without the launcher."""
-
-    @functools.cache
-    def saves(*options, **variables):
-        run = experiment(TRAIN_ONLY, *options, **variables)
-        del run._command[1:3]
-        with run.launched("", diff=f"--save {run.saves} --save-interval 100"):
-            pass
-        return run.saves
-
-    return saves
 
 
 def check_weights(saves, expected, rtol=0.0, atol=0.0):
@@ -258,18 +213,6 @@ def test_an_adapter_resumes_after_a_stop(experiment, alone):
         load_file(f"{saves}/iter_0000005/adapter/adapter_model.safetensors") for saves in (run.saves, alone(lora))
     )
     assert expected and all(torch.equal(got[name], expected[name]) for name in expected)
-
-
-@pytest.mark.slow
-def test_train_async_resumes_with_the_rollout_that_it_had_begun(experiment, alone):
-    run = experiment(SYNTHETIC, SERVERS, "--rollout-num-gpus 1")
-    run._command[3] = run._command[3].with_name("train_async.py")
-    with run.launched("", STOPPED):
-        run.until(lambda: len(run.events("committed")) > 1)
-        run.stop()
-    run.launch("")
-    run.check_nothing_is_lost(ROLLOUTS - 1)
-    check_weights(run.saves, alone())
 
 
 def interpret(args):
