@@ -10,10 +10,19 @@ import wrapt
 from megatron_rollout.patches import patch
 from tests.chaos.testbed.no_gpu import on_gpu
 
+# The manual asks for this, because the image's torch has another NCCL backend than the servers'.
+os.environ.setdefault("TORCH_DIST_USE_NCCL2", "0")
+
 
 def _stand_in(owner: Any, name: str, replacement: Any) -> None:
     if not on_gpu():
         patch(owner, name, replacement, reason="The chaos testbed runs the frameworks without GPUs.")
+
+
+@wrapt.when_imported("megatron_rollout.runtime.device")
+def _ignore_the_version_of_nccl(device: Any) -> None:
+    """`install.py` gives the servers the job's NCCL. Here, all frameworks share their environment, and send over gloo."""
+    _stand_in(device, "nccl_version", lambda: None)
 
 
 @wrapt.when_imported("miles.backends.megatron_utils.arguments")
