@@ -1,18 +1,11 @@
-"""Find and replace a framework's function or class wherever its code uses it, whichever module defines it."""
+"""Replace a framework's function or class wherever its code uses it, whichever module defines it."""
 
 from __future__ import annotations
 
-import inspect
 import sys
-from collections.abc import Callable
 from types import ModuleType
 
 from megatron_rollout.patches import patch
-
-
-def home_of(function: Callable[..., object]) -> ModuleType:
-    """Return the module in which `function` looks its callees up."""
-    return sys.modules[inspect.unwrap(function).__module__]
 
 
 def replace_everywhere(owner: ModuleType, name: str, replacement: object) -> None:

@@ -13,6 +13,7 @@ from fake_framework import SLIME, faked, table
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.adapter import adapter_of, installed_adapter, release_folders
+from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed
@@ -85,6 +86,15 @@ def test_a_tree_gets_the_newest_adapter_unless_it_has_an_older_releases_file(tmp
     (folder / file).touch()
     monkeypatch.syspath_prepend(tmp_path)
     assert installed_adapter("miles").release == f"Miles {release}"
+
+
+def test_a_slime_from_before_its_own_recovery_is_refused_whatever_the_options(importable, monkeypatch):
+    """Such a release has wrong results that no adapter corrects."""
+    importable(utils__arguments="def parse_args(add=None): ...\ndef slime_validate_args(args): ...", ray__rollout="")
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    install(adapter_of("slime", 0, 4))
+    with pytest.raises(ConfigError, match="differs from slime v0.4.0: .*training_recovery.* so use slime v0.4.0"):
+        sys.modules["slime.utils.arguments"].parse_args()
 
 
 @pytest.mark.parametrize("release", release_folders(), ids=str)

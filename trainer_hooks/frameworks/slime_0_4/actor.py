@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -12,6 +11,7 @@ from typing import Any
 import ray
 import torch
 from ray.actor import ActorHandle
+from slime.observability import train_metric_utils
 from slime.utils import distributed_utils
 from slime.utils.distributed_utils import get_gloo_group
 from slime.utils.routing_replay import RoutingReplay
@@ -21,7 +21,6 @@ from megatron_rollout.refit.checksums import tensor_checksum
 from megatron_rollout.runtime.device import preload
 from megatron_rollout.runtime.fault_injection import fault_point
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.imported_names import home_of
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.engine_guard import (
     EngineGuard,
@@ -39,8 +38,6 @@ from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 def install(rank: FrameworkRank) -> None:
     """Patch slime in the process of `rank`, before its model is built."""
     rollout_metrics = RolloutMetrics(rank)
-    # These modules all-reduce metrics. The function may come from another module than the one that calls it.
-    reducing_modules = {SlimeTargets.reduce_metrics.owner, home_of(SlimeTargets.reduce_metrics.get())}
 
     @SlimeTargets.metric_contribution.wrapper()
     def contribution_over_cells(original: Original, total: float, *, dp_size: int, **options: object) -> Any:
@@ -58,8 +55,7 @@ def install(rank: FrameworkRank) -> None:
 
     hooks.install(rank)
     read_shards(rank)
-    for module in reducing_modules:
-        patch(module, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
+    patch(train_metric_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
     patch(
         distributed_utils,
         "dist",
@@ -72,16 +68,15 @@ def read_shards(rank: FrameworkRank) -> None:
     """Let slime's `process_rollout_data` accept one `Shard` per data-parallel rank."""
 
     @SlimeTargets.process_rollout_data.wrapper()
-    def process_shard(original: Original, *args: object, **kwargs: object) -> Any:
+    def process_shard(original: Original, rollout_data_ref: Sequence[Any], dp_rank: int, dp_size: int) -> Any:
         """Let each rank fetch its own samples from the object store."""
-        bound = inspect.signature(original).bind(*args, **kwargs).arguments
-        shard = bound["rollout_data_ref"][bound["dp_rank"]]
+        shard = rollout_data_ref[dp_rank]
         columns: Batch = {}
         if isinstance(shard, Shard):
             rank.rows = shard.schedule["partition"]
             header, columns = shard.load(rank.timeouts.progress_s)
-            bound["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(bound["rollout_data_ref"])
-        return original(**bound) | columns
+            rollout_data_ref = [SimpleNamespace(inner=ray.put(header))] * len(rollout_data_ref)
+        return original(rollout_data_ref, dp_rank, dp_size) | columns
 
 
 def install_guard(guard: EngineGuard) -> None:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any
 
 from slime.utils.http_utils import get
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, patch
+from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 from trainer_hooks.frameworks.servers.manager import BlockingManager
+from trainer_hooks.frameworks.servers.service import ServerService
 from trainer_hooks.frameworks.slime_0_4.batches import unsplit
 from trainer_hooks.frameworks.slime_0_4.request_migration import RequestMigration
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
@@ -36,7 +39,9 @@ class CellManager(BlockingManager):
         if migrates:
             drop_known_experts(args)
             migration.install()
+        use_engine_spares(SlimeTargets.start_engines.module, args)
         super().__init__(args, *more, **named)
+        _stop_aborting_dead_servers(self._service)
         if migrates:
             migration.keep_saving(self._service.stopped)
             self._service.on_leave = migration.rescue
@@ -54,6 +59,19 @@ class CellManager(BlockingManager):
     def save(self, rollout_id: int) -> None:
         """Do not wait for the running requests, as slime would. The position was saved when the rollout ended."""
         self.data_source.save(rollout_id)
+
+
+def _stop_aborting_dead_servers(service: ServerService) -> None:
+    @SlimeTargets.abort_server.wrapper()
+    async def abort_while_alive(original: Original, url: str, *args: object, **kwargs: object) -> None:
+        """Stop when the server is dead. slime would retry /abort_request for a minute."""
+        task = asyncio.ensure_future(original(url, *args, **kwargs))
+        while not task.done():
+            await asyncio.wait([task], timeout=1.0)
+            if url in service.dead_urls:
+                task.cancel()
+                return
+        task.result()
 
 
 async def _listed_servers(router_url: str, *, timeout: float) -> list[dict[str, Any]]:

@@ -11,7 +11,6 @@ from ray.actor import ActorHandle
 from slime.backends.sglang_utils import sglang_engine as upstream
 
 from trainer_hooks.frameworks.admin_token import send_admin_token
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.servers.process import (
     Server,
     ServerActor,
@@ -32,7 +31,7 @@ class SlimeServerActor(ServerActor, upstream.SGLangEngine):
     def _start(self, options: upstream.ServerArgs) -> Server:
         # slime asks for nuclei in each request, but the router drops that field.
         flags = ["--enable-return-top-p-token-ids"] * (self.args.rollout_top_p not in (None, 1.0))
-        flags += ["--enable-score-centering"] * bool(view(self.args)["use_score_centering"])
+        flags += ["--enable-score-centering"] * bool(self.args.use_score_centering)
         return start_server(self.args, options, flags)
 
 

@@ -12,15 +12,16 @@ from typing import Any
 import ray
 from ray.actor import ActorHandle
 
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.frameworks.admin_token import with_admin_token
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
-from trainer_hooks.frameworks.servers.manager import with_mixin
+from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
+from trainer_hooks.frameworks.servers.states import EXIT_S
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime_0_4.request_migration import retry_streams
 from trainer_hooks.frameworks.slime_0_4.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
-from trainer_hooks.frameworks.slime_0_4.watching import WatchingOwner
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +76,17 @@ def with_cluster_watch(cluster: type) -> type:
     return with_mixin(_WatchingCluster, cluster)
 
 
-class _WatchingCluster(WatchingOwner):
+class _WatchingCluster(WatchingManager):
+    """Takes dead servers out of service. slime restarts them at the next weight update."""
+
+    def recover_updatable_engines(self) -> object:
+        self._service.check()  # A server may have died since the last round.
+        return super().recover_updatable_engines()  # type: ignore[misc]
+
+    def await_dead_engine(self) -> bool:
+        """After a failed weight update, wait briefly and return whether slime has a server to restart."""
+        return wait_until(lambda: not all(server.handle for server in self._service.roster()), EXIT_S, 0.25)
+
     def _get_updatable_server(self) -> object:
         return self._updatable_server()  # type: ignore[attr-defined]
 

@@ -23,7 +23,6 @@ from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.slime_0_4.cells import SlimeCells
 from trainer_hooks.frameworks.slime_0_4.manager import CellManager
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
-from trainer_hooks.frameworks.slime_0_4.watching import with_watch
 
 
 def use_trainer_cells(args: Namespace) -> None:
@@ -31,7 +30,7 @@ def use_trainer_cells(args: Namespace) -> None:
     for target in (SlimeTargets.recovery_enabled, SlimeTargets.group_recovery_enabled):
         target.replace(lambda args: False, reason="The event log decides where a run with cells resumes.")
     extend_retries(args)
-    derive_actor(SlimeTargets.manager, lambda base: with_mixin(CellManager, with_watch(with_early_position(base))))
+    derive_actor(SlimeTargets.manager, lambda base: with_mixin(CellManager, with_early_position(base)))
     patch(actor_group, "ray", RayWithThreads(), reason="Train actors need threads for heartbeats and votes.")
     SlimeTargets.train_group.replace(SlimeCells, reason="slime's scripts train in cells.")
     tie_to_driver(SlimeTargets.manager.get())
