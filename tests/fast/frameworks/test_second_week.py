@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 from launched_runs import Launched
 from saving_runs import Script, rollouts_in, weights_in
 
@@ -134,6 +135,17 @@ def test_a_restart_returns_to_the_checkpoint_that_was_the_newest(monkeypatch):
     script.launch("--run-dir A train.py ...")
     monkeypatch.setenv(*RestartState(is_restart=True, initial_weights=state.initial_weights).variables().popitem())
     assert script.launch("--run-dir B --from A train.py ...", 0) == [1]
+
+
+def test_a_run_that_had_no_dataset_branches_and_resumes_without_a_position():
+    script = finished()
+    shutil.rmtree("A/checkpoints/rollout")
+    for file in Path("A/checkpoints").glob("*/common.pt"):
+        saved = torch.load(file, weights_only=False)
+        saved["args"].rollout_global_dataset = False
+        torch.save(saved, file)
+    assert script.launch("--run-dir B --from A:3 train.py ...") == [3]
+    assert script.launch("--run-dir A --num-rollout 8 train.py ...") == [5]
 
 
 def test_a_branch_needs_its_dataset_position_and_keeps_its_own_checkpoints():

@@ -5,7 +5,7 @@ from pathlib import Path
 import torch
 from experiment import SYNTHETIC
 from framework_modules import framework_module
-from framework_runs import LIMIT_S, running
+from framework_runs import LIMIT_S, PYTHON, running
 
 from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS, PROMPTS
 
@@ -28,6 +28,11 @@ STOPPED_RUN = f"{SYNTHETIC} --debug-train-only --num-rollout 6 --lr-decay-style 
 #: The script of a run with --run-dir. Its last weights depend on the moments, the schedule and the dataset position.
 KILLED_RUN = f"""{SYNTHETIC} --debug-train-only --num-rollout 4 --lr-decay-style cosine --save-interval 2
     --recovery-save-interval 0"""
+#: The scripts of three runs of slime v0.3.1, without the options that v0.4.0 has removed. Each has saved rollout 1.
+ASYNC_IN_CELLS = f"""--num-rollout 4 --save-interval 2 --recovery-save-interval 0 --rollout-backend megatron
+    --rollout-python {PYTHON} --custom-rm-path experiment.reward --heartbeat-misses 600"""
+ASYNC_WITHOUT_CELLS = f"--num-rollout 4 --save-interval 2 {SYNTHETIC} --debug-train-only"
+WITHOUT_DATASET = f"--save-interval 2 --debug-train-only --rollout-function-path {__name__}.stored_samples"
 
 
 def launch(job, directory, name, more=""):
@@ -45,6 +50,11 @@ def launch(job, directory, name, more=""):
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
     """Fail unless the dataset position is this rollout's, and return the job's synthetic samples."""
     assert data_source.get_samples(PROMPTS)[0][0].index == rollout_id * PROMPTS * ANSWERS
+    return stored_samples(args, rollout_id, data_source)
+
+
+def stored_samples(args, rollout_id, data_source, evaluation=False):
+    """Return the job's synthetic samples, and draw no prompts."""
     saved = torch.load(Path(args.hf_checkpoint).with_name(f"{rollout_id}.pt"), weights_only=False)["samples"]
     samples = list(map(framework_module("utils.types").Sample.from_dict, saved))
     return [samples[first : first + ANSWERS] for first in range(0, len(samples), ANSWERS)]

@@ -17,8 +17,13 @@ Run this one in the environment of Miles v0.1.0:
 Run this one in the environment of each recommended framework:
 
     python tests/hosts/support/write_stored_run.py killed tests/hosts/stored/RELEASE-FRAMEWORK-killed-run.tar.xz
+
+Run this one with release 0.8.0, which is the last for slime v0.3.1, in that environment:
+
+    python tests/hosts/support/write_stored_run.py slime-0.3 tests/hosts/stored/RELEASE-slime-0.3-runs.tar.xz
 """
 
+import os
 import shutil
 import signal
 import socket
@@ -37,6 +42,8 @@ if sys.argv[1] == "lora":
 from tests.chaos.testbed import no_gpu  # noqa: E402, F401
 
 from stored_framework_runs import (  # noqa: E402  # isort: skip
+    ASYNC_IN_CELLS,
+    ASYNC_WITHOUT_CELLS,
     INTERRUPTED,
     INTERRUPTED_LATE,
     LORA,
@@ -45,6 +52,7 @@ from stored_framework_runs import (  # noqa: E402  # isort: skip
     STOPPED_RUN,
     KILLED_RUN,
     WITH_PROMPTS,
+    WITHOUT_DATASET,
     continue_lora,
     launch,
 )
@@ -122,6 +130,38 @@ def write_killed(root):
     return ["job", "a/run", "finished.safetensors"]
 
 
+def write_older_slime(root):
+    """Two runs of train_async.py end in the generation of rollout 3, and one of train.py in the training of rollout 2."""
+    from experiment import Experiment
+    from framework_runs import forks
+
+    from tests.chaos.testbed.nodes import local_nodes
+
+    job = make_job(root / "job", rollouts=4, layers=1, hidden=16, heads=2, kv_heads=1, head_dim=8, ffn=16)
+    os.environ.update(forks().variables)
+    with local_nodes(gpus=2) as nodes:
+        in_cells = Experiment(job, root / "in-cells", nodes.environment, ASYNC_IN_CELLS)
+        without_cells = Experiment(job, root / "without-cells", nodes.environment, ASYNC_WITHOUT_CELLS)
+        for run in (in_cells, without_cells):
+            run._command[3] = run._command[3].with_name("train_async.py")
+        removed = "--keep-old-actor --update-weights-interval 2 --profile-target train_overall"
+        with in_cells.held_in(3) as wait, in_cells.launched(removed, -signal.SIGKILL):
+            wait()
+            in_cells.until(lambda: len(in_cells.events("accepted")) == 3)
+            in_cells.driver.kill()
+        (without_cells.folder / "raise-3").touch()
+        with without_cells.launched("", status=1, diff=f"--save {without_cells.saves}"):
+            pass
+        without_dataset = Experiment(job, root / "without-dataset", nodes.environment, WITHOUT_DATASET)
+        without_dataset.launch(f"--disable-rollout-global-dataset --recovery-save-interval 0 {INTERRUPTED}", status=1)
+    for run in (in_cells, without_dataset):
+        heartbeat = run.run / "heartbeat"
+        heartbeat.write_text(heartbeat.read_text().replace(socket.gethostname(), "node"))
+    (in_cells.run / "admin_token").unlink()
+    (without_dataset.run / "error.log").unlink()
+    return ["job", "in-cells/run", "without-cells/run", "without-dataset/run"]
+
+
 def main(kind, archive):
     with tempfile.TemporaryDirectory() as root:
         writers = {
@@ -133,6 +173,7 @@ def main(kind, archive):
             "dump": write_dump,
             "lora": write_lora,
             "killed": write_killed,
+            "slime-0.3": write_older_slime,
         }
         names = writers[kind](Path(root))
         with tarfile.open(archive, "w:xz") as tar:

@@ -7,7 +7,7 @@ import logging
 import os
 import uuid
 from argparse import Namespace
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.checkpoints.damage import damage_of_checkpoint, da
 from trainer_hooks.frameworks.checkpoints.destinations import check_destinations
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
 from trainer_hooks.frameworks.checkpoints.history import History
-from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.refusals import (
@@ -126,6 +126,19 @@ def reads_stock_position(args: Namespace) -> bool:
     return bool(reads_prompts) and has_stock_data_source(args)
 
 
+def has_lost_position(args: Namespace, positions: str | None, checkpoints: Iterable[str | None], rollout: int) -> bool:
+    """Return whether the launch needs a dataset position that is missing. A run that had no dataset has saved none.
+
+    Args:
+        positions: The directory of the dataset position.
+        checkpoints: The directories of the roles' checkpoints of `rollout`. None stands for a role without one.
+    """
+    if not reads_stock_position(args) or position_file(positions or "", rollout).exists():
+        return False
+    saved = (saved_options(directory, rollout) for directory in filter(None, checkpoints))
+    return any(getattr(options, "rollout_global_dataset", True) for options in saved)
+
+
 def prepare_without_cells(args: Namespace) -> Start:
     """Check a launch that has no event log, and make its checkpoints record its model. Raises ConfigError."""
     start = choose_start(args, History(()))
@@ -228,9 +241,8 @@ def _continue_log(args: Namespace, history: History) -> Start:
         raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
     sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
     position_dir = _position_directory(args, roles, sources, history, rollout)
-    has_positions = view(args).save and reads_stock_position(args)
-    file = position_file(position_dir or "", rollout)
-    if has_positions and any(sources.values()) and not file.exists():
+    if view(args).save and has_lost_position(args, position_dir, sources.values(), rollout):
+        file = position_file(position_dir or "", rollout)
         problem = f"the dataset position {file} is missing, so the run would repeat its prompts from the first"
         advice = "Restore that file; the folder rollout/ must move with the checkpoints"
         raise ConfigError([f"{prefix}: {problem}. {advice}. {remedy}"])
@@ -269,8 +281,8 @@ def _is_sound(
         if not is_there or damage_of_checkpoint(directory, rollout, with_optimizer=True):
             return False
     positions = str(_position_directory(args, roles, sources, history, rollout))
-    has_position = position_file(positions, rollout).exists() and not damage_of_position(positions, rollout)
-    return has_position or not reads_stock_position(args)
+    is_damaged = reads_stock_position(args) and damage_of_position(positions, rollout)
+    return not (is_damaged or has_lost_position(args, positions, sources.values(), rollout))
 
 
 def _choose_start_over(args: Namespace, roles: Mapping[str, Namespace], history: History) -> Start:

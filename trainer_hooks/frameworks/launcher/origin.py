@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.checkpoints.directories import (
 )
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, readable_events
-from trainer_hooks.frameworks.checkpoints.resume import Start, reads_stock_position
+from trainer_hooks.frameworks.checkpoints.resume import Start, has_lost_position
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.launcher.run_dir import Command
 from trainer_hooks.frameworks.option_view import view
@@ -100,6 +100,6 @@ def _check_branch(args: Namespace, start: Start, source: str) -> None:
         if not is_same_directory(view(role_args).load, branch[role][0]):
             problem = f"--from {source} cannot replace the {role}'s `load`, which is {view(role_args).load}"
             raise ConfigError([f"{problem}. Remove it from the file in --custom-config-path."])
-    if reads_stock_position(args) and view(args).num_rollout != 0 and not position_file(directory, rollout).exists():
+    if view(args).num_rollout != 0 and has_lost_position(args, directory, [directory], rollout):
         problem = f"--from {source} lacks its dataset position {position_file(directory, rollout)}"
         raise ConfigError([f"{problem}. Restore that file, or pass --load {directory} to begin with the first prompt."])
