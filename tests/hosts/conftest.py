@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 import shutil
 import sys
 from collections.abc import Generator
@@ -20,16 +19,19 @@ use_testbed()
 import pytest  # noqa: E402
 
 from tests.chaos.testbed import no_gpu  # noqa: E402
+from tests.selections import is_for  # noqa: E402
 
 #: What the mark `only` can name.
 TARGETS = ("slime", "miles", *RELEASES)
-collect_ignore = ["lora", "miles_only"] if no_gpu.FRAMEWORK == "slime" else []  # They import Miles.
-if no_gpu.IS_MILES_0_2:  # It has its own cells and workers, so of the other tests it runs only the files that name it.
-    _OTHERS = (path for path in HERE.rglob("test_*.py") if path.parent.name != "miles_0_2")
-    collect_ignore = [str(path) for path in _OTHERS if not re.search("IS_MILES_0_2|miles-v0.2.1", path.read_text())]
-    collect_ignore += ["lora", "slime_only", "differential"]
-else:
-    collect_ignore.append("miles_0_2")
+#: The tests of these folders get the mark `only`. Other releases do not import them.
+FOLDERS = {
+    "slime_only": ("slime",),
+    "miles_only": ("miles",),
+    "miles_0_2": ("miles-v0.2.1",),
+    "lora": ("miles-v0.1.0",),
+    "differential": ("slime", "miles-v0.1.0"),
+}
+collect_ignore = [folder for folder, names in FOLDERS.items() if {no_gpu.FRAMEWORK, RELEASE}.isdisjoint(names)]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -44,22 +46,26 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--transformer-engine"):
         use_transformer_engine()
     config.addinivalue_line("markers", "transformer_engine: trains on Transformer Engine's layers")
-    config.addinivalue_line("markers", "contract: part of the suite that every tested release must pass")
+    config.addinivalue_line("markers", "contract: part of the short suite that CI runs")
+    config.addinivalue_line(
+        "markers", "installed: the release check runs it on a fresh installation, without the source"
+    )
     config.addinivalue_line("filterwarnings", "ignore")  # The frameworks warn about the missing GPUs.
     config.addinivalue_line("markers", "only(*names): runs only for these frameworks, or releases of pins/releases.txt")
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    def is_for(item: pytest.Item) -> tuple[str, ...]:
-        mark = item.get_closest_marker("only")
-        if mark and not set(mark.args) <= set(TARGETS):  # The test would silently run nowhere.
-            raise pytest.UsageError(f"{item.nodeid} is marked only{mark.args}; choose from {TARGETS}")
-        return mark.args if mark else TARGETS
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if names := FOLDERS.get(item.path.parent.name):
+        item.add_marker(pytest.mark.only(*names))
 
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     def is_selected(item: pytest.Item) -> bool:
+        for mark in item.iter_markers("only"):
+            if not set(mark.args) <= set(TARGETS):  # A misspelled release would silently lose the test.
+                raise pytest.UsageError(f"{item.nodeid} is marked only{mark.args}; choose from {TARGETS}")
         needs_it = item.get_closest_marker("transformer_engine") is not None
-        is_for_this = not {no_gpu.FRAMEWORK, RELEASE}.isdisjoint(is_for(item))
-        return is_for_this and needs_it == config.getoption("--transformer-engine")
+        return is_for(item, RELEASE or no_gpu.FRAMEWORK) and needs_it == config.getoption("--transformer-engine")
 
     others = [item for item in items if not is_selected(item)]
     config.hook.pytest_deselected(items=others)

@@ -40,7 +40,7 @@ CP2 = "--context-parallel-size 2"
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
 REPORTER = "trainer_hooks.frameworks.rank.on_policy"
 
-pytestmark = pytest.mark.timeout(LIMIT_S + 60)
+pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(LIMIT_S + 60)]
 
 
 def interpret(args):

@@ -15,6 +15,7 @@ from results import ResultFile
 
 from benchmarks import ROOT
 from benchmarks.image.jobs import Image, Unusable
+from benchmarks.image.options import OFFLOADED_OPTIMIZER
 from benchmarks.image.rehearsal import Rehearsal
 
 _IMAGE = pytest.StashKey()
@@ -49,7 +50,17 @@ def pytest_sessionstart(session):
 def pytest_generate_tests(metafunc):
     release = metafunc.config.stash[_IMAGE].release
     cases = [case for case in CASES if release.startswith(case.releases)]
-    metafunc.parametrize("case", cases, ids=[case.name for case in cases])
+    metafunc.parametrize("case", [pytest.param(case, id=case.name, marks=_marks(case)) for case in cases])
+
+
+def _marks(case):
+    """Return the marks by which .ci/selections.txt selects the case."""
+    applies = {
+        "contract": case.name == "live-colocated",
+        "offloaded_optimizer": OFFLOADED_OPTIMIZER in case.options,
+        "real_gpu": case.only_on_gpus,
+    }
+    return [getattr(pytest.mark, name) for name in applies if applies[name]]
 
 
 def _fitting_jobs():

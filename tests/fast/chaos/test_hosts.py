@@ -29,6 +29,7 @@ def output_of(host, directory, *command):
 
 
 @pytest.mark.e2e
+@pytest.mark.machine
 def test_a_cut_drops_the_packets_of_one_pair_only(tmp_path, hosts_or_skip):
     with network_of(3, tmp_path) as network:
         one, two, three = network.hosts
@@ -43,6 +44,7 @@ def test_a_cut_drops_the_packets_of_one_pair_only(tmp_path, hosts_or_skip):
 
 
 @pytest.mark.e2e
+@pytest.mark.machine
 def test_hosts_share_nothing_have_no_way_out_and_end_with_a_failure(tmp_path, hosts_or_skip):
     with pytest.raises(ZeroDivisionError), network_of(2, tmp_path) as network:
         one, two = network.hosts

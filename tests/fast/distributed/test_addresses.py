@@ -118,6 +118,7 @@ def _namespaces_allowed() -> bool:
 
 @pytest.mark.e2e
 @pytest.mark.skipif(not _namespaces_allowed(), reason="this machine does not let us make network namespaces")
+@pytest.mark.machine
 def test_the_same_port_on_two_nodes_in_network_namespaces() -> None:
     run = subprocess.run(
         ["unshare", "-rn", "bash", "-c", NAMESPACES],

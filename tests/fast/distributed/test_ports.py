@@ -167,6 +167,7 @@ def test_base_url_formatting():
     assert base_url("10.0.0.1", 80, "/v1") == "http://10.0.0.1:80/v1"
 
 
+@pytest.mark.machine
 def test_ports_can_be_held_on_ipv6():
     try:
         held = HeldPort("[::1]")

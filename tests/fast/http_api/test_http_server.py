@@ -351,6 +351,7 @@ def test_a_failed_start_reports_its_cause():
     engine.close()
 
 
+@pytest.mark.machine
 def test_the_server_listens_on_ipv6_too():
     engine = FakeEngine(TOKENIZER)
     try:

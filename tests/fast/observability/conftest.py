@@ -8,6 +8,11 @@ from written_trials import write_trial
 from tests.browser.chromium import CHROMIUM, MISSING, Browser, served
 
 
+def pytest_itemcollected(item):
+    if "browser" in item.fixturenames:
+        item.add_marker(pytest.mark.machine)
+
+
 @pytest.fixture
 def trial(tmp_path, monkeypatch):
     return write_trial(tmp_path, monkeypatch)

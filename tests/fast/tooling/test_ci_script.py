@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.selections import SELECTIONS
+
 ROOT = Path(__file__).parents[3]
 SCRIPT = (ROOT / ".ci/run").read_text()
 #: Both processes run this in place of their parts. Its process substitution changes `$!`.
@@ -29,19 +31,22 @@ class Project:
         shutil.copytree(ROOT / ".ci", folder / ".ci")
         commands = "tests/make_oldest_env.sh tests/hosts/make_env.sh tests/simulated_gpu/run .venv/slime-v1/bin/python"
         for name in (*commands.split(), "bin/python3", "bin/pytest", "bin/g++", "bin/micromamba", "origin/train.py"):
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_text(f'#!/bin/sh\necho "{name} $*" >>calls\n[ "{name}" != "$FAILING" ]\n')
-            (folder / name).chmod(0o755)
+            self.record_calls_of(name)
         self.git("init")
         self.git("add", ".")
         self.git("commit", "-m", "tested")
         commit = self.git("rev-parse", "HEAD")
         self.git("commit", "-m", "later", "--allow-empty")
         (folder / "pins").mkdir()
-        rows = (
-            f"slime-v1 file://{self.origin} {commit} megatron ci\nslime-v2 file://{folder}/none {commit} megatron ci\n"
-        )
+        rows = f"slime-v1 file://{self.origin} {commit} megatron\nslime-v2 file://{folder}/none {commit} megatron\n"
         (folder / "pins/releases.txt").write_text(rows)
+        selections = "ci simulator simulated tests -\nci first slime-v1 tests -\nci second slime-v2 tests -\n"
+        (folder / ".ci/selections.txt").write_text(selections)
+
+    def record_calls_of(self, name):
+        (command := self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+        command.write_text(f'#!/bin/sh\necho "{name} $*" >>calls\n[ "{name}" != "$FAILING" ]\n')
+        command.chmod(0o755)
 
     def git(self, *words):
         command = ["git", "-c", "user.name=a", "-c", "user.email=a@example.com", *words]
@@ -67,7 +72,7 @@ def test_the_pinned_commit_is_cloned_once(project):
     shutil.rmtree(project.origin)
     assert project.run(".ci/run slime-v1", GITHUB_ACTIONS="true").returncode == 0
     assert f"make_env.sh slime-v1 .venv/slime-v1 {project.cache}/slime-v1\n" in project.calls()
-    assert "-m contract" in project.calls() and (project.cache / "slime-v1/train.py").exists()
+    assert "--selection=first" in project.calls() and (project.cache / "slime-v1/train.py").exists()
 
 
 def test_a_variable_comes_before_the_cache(project):
@@ -75,11 +80,20 @@ def test_a_variable_comes_before_the_cache(project):
     assert not project.cache.exists()
 
 
+def test_each_of_cis_selections_runs_once(project):
+    shutil.copy(ROOT / ".ci/selections.txt", project.folder / ".ci")
+    for name in (".ci/checkout", ".ci/test", "bin/python"):
+        project.record_calls_of(name)
+    assert project.run(".ci/run").returncode == 0
+    expected = [row.name for row in SELECTIONS if row.check == "ci"]
+    assert sorted(re.findall(r"(?m)^\.ci/test (\S+)", project.calls())) == sorted(expected)
+
+
 @pytest.mark.parametrize(("variables", "status"), [({}, 0), ({"GITHUB_ACTIONS": "true"}, 1)])
 def test_a_release_without_a_checkout_is_named_and_fails_only_on_github(project, variables, status):
     done = project.run(".ci/run side-by-side", **variables)
     assert done.returncode == status and done.stderr.endswith("did not run, because they have no checkout: slime-v2\n")
-    assert "-m contract" in project.calls() and os.listdir(project.cache) == ["slime-v1"]
+    assert "--selection=first" in project.calls() and os.listdir(project.cache) == ["slime-v1"]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""`.ci/release` runs each step once, and passes only if all have passed without a skip."""
+"""`.ci/release` runs each step once, two at a time, and passes only if all have passed."""
 
 import os
 import re
@@ -8,18 +8,21 @@ from pathlib import Path
 
 import pytest
 
+from tests.selections import SELECTIONS
+
 ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture
 def release(tmp_path):
-    """Run a copy of the script, in which the shell code `python` takes the place of every command of the project."""
+    """Run a copy of the script, in which the shell code `code` takes the place of Python and of `.ci/test`."""
 
-    def run(python, *steps):
+    def run(code, *steps):
         for folder in (".ci", "pins"):
             shutil.copytree(ROOT / folder, tmp_path / folder)
-        (tmp_path / "python3").write_text(f'#!/bin/bash\necho "$*" >>calls\n{python}')
-        (tmp_path / "python3").chmod(0o755)
+        for command in (tmp_path / "python3", tmp_path / ".ci/test"):
+            command.write_text(f'#!/bin/bash\necho "$*" >>calls\n{code}')
+            command.chmod(0o755)
         variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "GIT_ALLOW_PROTOCOL": "file"}
         return subprocess.run(
             [".ci/release", *steps], cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=60
@@ -29,20 +32,33 @@ def release(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("python", "results"),
+    ("code", "failed"),
     [
-        ("echo '=== 2 passed, 1 deselected in 1s ==='", ["passed", "passed"]),
-        ("echo '=== 2 passed, 1 skipped in 1s ==='; seq 100", ["FAILED", "FAILED"]),
-        ("[[ $* != *simulate.py* ]]", ["FAILED", "passed"]),  # That is the first of the step's two commands.
+        ("", []),
+        ("false", ["recovery", "slow", "fast-oldest"]),
+        ("[[ $* != *simulate.py* ]]", ["recovery"]),  # That is the first of the step's two commands.
     ],
 )
-def test_a_failed_command_or_a_skip_fails_its_step_and_the_next_still_runs(release, python, results):
-    done = release(python, "recovery", "manual")
-    assert re.findall(r": (\w+) after", done.stdout) == results
-    assert done.returncode == ("FAILED" in results)
+def test_a_failed_command_fails_its_step_and_the_others_still_run_once(release, code, failed):
+    steps = ["recovery", "slow", "fast-oldest"]
+    done = release(code, *steps)
+    results = re.findall(r"(\S+): (\w+) after", done.stdout)
+    assert sorted(results) == sorted((step, "FAILED" if step in failed else "passed") for step in steps)
+    assert done.returncode == bool(failed) and done.stderr.split()[3:] == failed
 
 
-@pytest.mark.parametrize(("steps", "message"), [(["manual", "other"], "The steps are: "), ([], "SLIME_V0_4_0_ROOT")])
-def test_an_unknown_step_or_a_missing_checkout_is_an_error_before_any_step(release, tmp_path, steps, message):
-    done = release("", *steps)
-    assert done.returncode and message in done.stderr and not (tmp_path / "calls").exists()
+def test_two_steps_run_at_the_same_time(release):
+    wait_for_both = 'touch "$1"; timeout 30 sh -c "until [ -e slow -a -e fast-oldest ]; do sleep 0.01; done"'
+    assert release(wait_for_both, "slow", "fast-oldest").returncode == 0
+
+
+def test_an_unknown_step_is_an_error_that_lists_a_step_for_each_selection(release, tmp_path):
+    done = release("", "slow", "other")
+    assert done.returncode and not (tmp_path / "calls").exists()
+    steps = done.stderr.partition("The steps are: ")[2].split()
+    assert {row.name for row in SELECTIONS if row.check != "ci"} < set(steps)
+
+
+def test_a_missing_checkout_is_an_error_before_any_step(release, tmp_path):
+    done = release("")
+    assert done.returncode and "SLIME_V0_4_0_ROOT" in done.stderr and not (tmp_path / "calls").exists()

@@ -53,6 +53,7 @@ def on_tmpfs(directory, mount_options):
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(("options", "cause"), [("ro,size=1m", "Read-only"), ("size=100k", "No space left")])
+@pytest.mark.machine
 def test_a_run_that_cannot_begin_gets_one_line(tmp_path, options, cause):
     status, (line,) = on_tmpfs(tmp_path, options)
     assert status == 2 and line.startswith("error: --output-dir ") and cause in line

@@ -8,7 +8,7 @@ from pathlib import Path
 HOSTS = Path(__file__).parents[1]
 ROOT = HOSTS.parents[1]
 #: The names of the tested releases, and the one for which `make_env.sh` has made this environment, if it has.
-RELEASES = re.findall(r"(?m)^([a-z]\S+)(?: +\S+){4}$", (ROOT / "pins/releases.txt").read_text())
+RELEASES = re.findall(r"(?m)^([a-z]\S+)(?: +\S+){3}$", (ROOT / "pins/releases.txt").read_text())
 RELEASE = path.read_text().strip() if (path := Path(sys.prefix, "release")).exists() else None
 
 
