@@ -19,6 +19,8 @@ its log or its checkpoints. A write that fails may end the run, as it does witho
 
 The framework starts its first servers itself, Ray chooses among equal nodes at random, and some CUDA errors prove no fault.
 
+A rank and a colocated server may never hold a GPU's memory together, and neither may use memory that it has released.
+
 A lost node closes no connection. A server may also go silent in a weight update, and no abort ends the first broadcast of a
 group. One schedule in eight has a network partition: between two nodes, or between one node and a random subset of the
 others.
@@ -39,7 +41,7 @@ after 100 s.
 compare_recovery.py runs other schedules, with steps of up to 90 minutes and without an operator, on two releases.
 
 The simulation does not cover the critic, resuming on fewer GPUs, the built-in trainer's loop, the frameworks' own code,
-or what ranks do with tensors, such as the checkpoint's record and the weights of padding.
+the dataset position, or what ranks do with tensors, such as the checkpoint's record and the weights of padding.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A framework's trainer for the simulation: real `CellRank`s and `FrameworkCells` around a model that is one number."""
+"""A framework's trainer for the simulation: real `StatefulRank`s and `FrameworkCells` around a model that is one number."""
 
 import contextlib
 import errno
@@ -11,15 +11,16 @@ from ray.exceptions import ActorDiedError, RayTaskError
 
 from simulation import cluster, kernel
 from simulation.links import Meeting
+from simulation.memory import Resident
 from simulation.storage import TRACKER, UNREADABLE_MODEL, InjectedError
 from trainer_hooks.cells.ranks.collectives import GroupError
-from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.cell_data import CellData
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.driver.weight_update import Sender
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
+from trainer_hooks.frameworks.rank.state import StatefulRank
 
 INITIAL_WEIGHTS = 1
 #: The longest micro-batch, in seconds.
@@ -77,8 +78,8 @@ class CellState:
         return all(not worker.dead and worker.actor.weights is not None for worker in self.workers)
 
 
-class Rank(CellRank):
-    """Trains, saves and loads in the order of slime's actor."""
+class Rank(StatefulRank, Resident):
+    """Trains, saves, loads and offloads in the order of slime's actor."""
 
     def __init__(self, world, worker, cell_state, rank):
         self.world = world
@@ -139,14 +140,25 @@ class Rank(CellRank):
         return sum(meeting.values)
 
     def init(self, args, role):
+        first_rollout = self._load(args, role)
+        self._offload_if_asked()
+        return first_rollout
+
+    def _offload_if_asked(self):
+        if self.args.offload_train:
+            self.sleep()
+
+    def _load(self, args, role):
         world = self.world
         place = args.trainer_cell
         self.args = args
+        self.offloading.defers = False
         if self._gpu_fault == "cuda_error":
             raise RuntimeError(_ECC if self.world.plan.proves_gpu_faults else _BUSY)
         if world.storage.has("outage") or world.storage.has("absent"):
             raise InjectedError(errno.EIO, UNREADABLE_MODEL)
         world.rules.check_gpu_is_free(self.worker)
+        self.take_gpu()
         neighbors = self.worker.node.workers.values()
         if any(one.dead and one.gpu == self.worker.gpu and one.stuck_until > kernel.now() for one in neighbors):
             raise torch.OutOfMemoryError(_OCCUPIED)
@@ -180,16 +192,21 @@ class Rank(CellRank):
         return fault
 
     def state(self):
-        return self.weights
+        self.require_gpu("reads its state")
+        return self.weights, self._unfinished, self.offloading.sleeps_after_heal
+
+    heal_buffers = state
 
     def load_state(self, state):
-        self.weights = state
+        self.require_gpu("loads a state")
+        self.weights, self._unfinished, source_sleeps = state
+        self.offloading.follow(source_sleeps)
 
     def weight_fingerprint(self):
         return self.weights + self._has_diverged
 
     def check_state(self):
-        with self.phase("check"):
+        with self._onloaded("check"):
             self.in_cell("check")
             self.load_state(self.state())
             self.world.rules.note_state_check()
@@ -209,9 +226,13 @@ class Rank(CellRank):
     def train_cell(self, number, rollout_id, data, external_data):
         def train():
             with self.phase("train"):
+                self._unfinished = True
+                self.wake_up()
                 for index, rows in enumerate(cluster.get(data[0]).boxes):
                     if self.applied is None or (rollout_id, index) > self.applied:
                         self._step(number, (rollout_id, index), rows)
+                self._offload_if_asked()
+                self._unfinished = False
 
         with contextlib.suppress(GroupError):
             self.attempt(number, train)
@@ -380,7 +401,7 @@ class Rank(CellRank):
         storage = self.world.storage
         weights = self.weights
         self.worker.stuck_until = self.world.writers_stuck_until
-        with self.phase("save"):
+        with self._onloaded("save"):
             self._finalize(blocking=True)
             if not keep_checkpoint:
                 written = kernel.Threads().submit(
@@ -390,14 +411,7 @@ class Rank(CellRank):
             if force_sync or not self.args.async_save:
                 self._finalize(blocking=True)
             self.work(2.0)  # This stands for --save-hf.
-
-    def finalize_save(self):
-        with self.phase("save"):
-            self._finalize(blocking=False)
-
-    def complete_save(self):
-        with self.phase("save"):
-            self._finalize(blocking=True)
+            self._offload_if_asked()
 
     def _finalize(self, *, blocking):
         if self._unfinalized is None:
@@ -459,6 +473,7 @@ class Cells(UpdatingCells):
     def take_gpus_from_servers(self):
         if self.args.colocate and self.run.pool is not None:
             self.run.pool.close()
+            self._world.servers.end_with_manager()
 
     def _sender(self):
         return Pushes(self, self._world.plan.independent_senders)

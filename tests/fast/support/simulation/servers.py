@@ -16,6 +16,7 @@ from simulation import kernel
 from simulation.cluster import are_cut
 from simulation.defaults import launcher_defaults
 from simulation.kernel import Future
+from simulation.memory import check_gpu
 from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe, ServerState
 
 ROUTER = "router", 1
@@ -136,6 +137,7 @@ class Server:
 
     def generate(self, seconds):
         """Return whether a request succeeds. The clients have no timeout."""
+        self._require_memory(ALL_MEMORY, "gets a request")
         if self.computes_nan:
             self._exits_for_nan = True
             kernel.current.later(_NAN_EXIT_S, self.exit)
@@ -155,6 +157,7 @@ class Server:
         return self.answer(work=lambda: setattr(self, flag, False), step=step)
 
     def receive(self, version, weights):
+        self._require_memory({"weights"}, "gets weights")
         self._servers.world.rules.check_version(version, weights)
         # The supervisor judges no server by its version before it has seen a right one.
         if self.loses_update and self._servers.world.supervisor.reports_versions and version != self.version:
@@ -177,6 +180,8 @@ class Server:
         def copy():
             if not (self.alive and source.alive) or source.hangs or are_cut({self.node, source.node}):
                 raise ConnectionError("a server failed in the copy")
+            for server in (self, source):
+                server._require_memory({"weights"}, "copies weights")
             self.version = source.version
             self.weights = source.weights
             self.is_stale = source.is_stale
@@ -186,7 +191,12 @@ class Server:
         return self.answer(kernel.current.rng.uniform(1, 8), copy, "copy")
 
     def change_memory(self, held, wanted):
-        return self.answer(1.0, lambda: self._hold(wanted), "memory")
+        def change():
+            if held - wanted:  # slime's actor can only release everything.
+                self._hold(frozenset())
+            self._hold(wanted)
+
+        return self.answer(1.0, change, "memory")
 
     def _release(self, tags=ALL_MEMORY):
         return self.answer(self._servers.offload_s(), lambda: self._hold(self.memory - frozenset(tags)), "offload")
@@ -198,6 +208,14 @@ class Server:
         self.memory = memory
         if "weights" not in memory:
             self.weights = None
+        check_gpu(self._servers.world, self.node, self.gpu)
+
+    def _require_memory(self, tags, action):
+        """SGLang crashes if it touches memory that it has released."""
+        missing = sorted(tags - self.memory)
+        self._servers.world.violate_if(
+            missing and self.alive and not self.hangs, f"a server {action} without {missing}"
+        )
 
     def examine(self, cause):
         return Probe(cause, non_finite=self._exits_for_nan)
@@ -266,6 +284,8 @@ class Servers:
         #: Whether the next server that receives weights goes silent.
         self.goes_silent = False
         self.had_nan = False
+        #: Whether the driver has killed the rollout manager, and the servers with it.
+        self.have_ended = False
         shortening = launcher_defaults()["cross_cell_timeout"] / plan.args(world.storage).cross_cell_timeout
         self.watchdog_s = WATCHDOG_S / shortening + _WATCHDOG_EXIT_S
         self.notice_s = _NOTICE_S / shortening
@@ -284,6 +304,9 @@ class Servers:
                 f"ray::Engine.init() (actor_id={failed[0].node.id[-32:]})\nRuntimeError: the rollout server has ended"
             )
             raise RayActorError(None, text, actor_init_failed=True)
+
+    def end_with_manager(self):
+        self.have_ended = True
 
     def offload_s(self):
         return 0.0
@@ -305,6 +328,7 @@ class Servers:
         world.violate_if(not self.processes[number].exited.done(), "a server starts before the previous one has exited")
         node = next(node for node in world.cluster.machines if node.id == slots[0].node)
         self.processes[number] = server = Server(self, number, node, slots[0].gpu, joined=False)
+        check_gpu(world, node, server.gpu)
         if node.has("server_starts_hang"):
             server.hangs = True
 
