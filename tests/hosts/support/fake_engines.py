@@ -1,7 +1,6 @@
 """Engines that record their calls in files, and a train actor that can broadcast to them."""
 
 from concurrent.futures import Future
-from types import SimpleNamespace
 
 import ray
 import torch.distributed as dist
@@ -25,23 +24,17 @@ class RecordingEngine(Engine):
     def calls(self):
         return self.path.read_text().split() if self.path.exists() else []
 
-    def __getattr__(self, name):
-        if name.startswith("__"):
-            raise AttributeError(name)
-
-        def remote(*_, **__):
-            with self.path.open("a") as file:
-                print(name, file=file)
-            result = Future()
-            if self.dies_in in self.calls():
-                result.set_exception(ray.exceptions.ActorDiedError())
-            elif name in self.rejects:
-                result.set_exception(ray.exceptions.RayError("out of memory"))
-            elif name not in self.hangs_in:
-                result.set_result(None)
-            return result
-
-        return SimpleNamespace(remote=remote)
+    def _answer(self, method, /, *_, **__):
+        with self.path.open("a") as file:
+            print(method, file=file)
+        result = Future()
+        if self.dies_in in self.calls():
+            result.set_exception(ray.exceptions.ActorDiedError())
+        elif method in self.rejects:
+            result.set_exception(ray.exceptions.RayError("out of memory"))
+        elif method not in self.hangs_in:
+            result.set_result(None)
+        return result
 
 
 class ManagerWithoutSpares(Manager):
@@ -65,7 +58,10 @@ class ManagerWithoutSpares(Manager):
 
 
 class BroadcastingActor(TrainActor):
-    """Its process group with the engines is real and registered with torch, but contains only this rank."""
+    """Its process group with the engines is real and registered with torch, but contains only this rank.
+
+    A broadcast therefore never waits for an engine, and nothing checks what it sends.
+    """
 
     def init(self, *args, **kwargs):
         name = "backends.megatron_utils.update_weight.update_weight_from_distributed"
