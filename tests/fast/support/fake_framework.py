@@ -1,6 +1,8 @@
 """The real adapters for tests without a framework, whose hand-made options name only what matters to them.
 
-Importing this module makes `EITHER` the adapter of the process. Every other option reads as None.
+Importing this module makes `EITHER` the adapter of the process. Every other option reads as None, whatever its real default
+is, and even if its name is wrong. So a test has no dataset position unless it sets `rollout_global_dataset`, although slime
+always has one. Only `tests/hosts` has the frameworks' own options.
 """
 
 import copy

@@ -91,7 +91,8 @@ def _encoded(numbers):
 class Servers:
     """A router with two servers, whose answers come in random order. A token's logprob is minus the weight version.
 
-    They have the limits and the finish reasons of SGLang, or with the `backend` "megatron" those of our server.
+    They have the limits and the finish reasons of SGLang, or with the `backend` "megatron" those of our server. Unlike
+    either, they accept any sampling parameter, never trim a stop string, and never release their memory.
     """
 
     URLS = ("http://127.0.0.1:1", "http://127.0.0.1:2")

@@ -1,6 +1,8 @@
 """Stands in for `ray job submit`: run the job on the test's cluster, with the model shrunk. See `trial_shell.py`.
 
 python -I ray_job.py SETTINGS.json ARGUMENT...
+
+The job inherits the shell's present variables and directory. A real one gets those that the shell had at `ray start`.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""A stand-in for W&B's service on this machine, for W&B's real client."""
+"""A stand-in for W&B's service on this machine, for W&B's real client.
+
+It gives every query the same answer, and stores nothing. So it accepts any key, and a resumed run has no earlier steps.
+"""
 
 import contextlib
 import http.server
