@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).resolve().parents[1]  # tests/image imports this through a relative path.
 #: These releases run every test that they can. The others run the contract suite, or the `exclusive` tests.
 CURRENT_RELEASES = ("slime-v0.4.0", "miles-v0.2.1")
 
