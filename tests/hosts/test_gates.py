@@ -13,8 +13,8 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.releases import training_step
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 slime = pytest.mark.only("slime")
+with_our_cells = pytest.mark.only("slime", "miles-v0.1.0")
 
 CHECKOUT = Path(framework_module("utils.arguments").__file__).parents[2]
 TWO_CELLS, LOW_MEMORY = "--num-trainer-cells 2", "--low-memory-logprobs"
@@ -37,11 +37,12 @@ def launch(dense, tmp_path):
     return lambda line: alone(in_checkout, start, options(dense, *line.split(), *output, gpus=2))
 
 
-@pytest.mark.parametrize("function", [one for one in FUNCTIONS[FRAMEWORK].split() if is_shipped(CHECKOUT, one)])
-def test_the_listed_functions_are_those_of_the_tested_release(function):
-    assert alone(in_checkout, is_known, function)
+def test_the_listed_functions_are_those_of_the_tested_release():
+    shipped = [function for function in FUNCTIONS[FRAMEWORK].split() if is_shipped(CHECKOUT, function)]
+    assert shipped and [function for function in shipped if not alone(in_checkout, is_known, function)] == []
 
 
+@with_our_cells
 @pytest.mark.parametrize(
     "code",
     ["--spec mine layers", "--rollout-data-postprocess-path mine.change", "--custom-megatron-init-path mine.init"],
@@ -54,11 +55,13 @@ def test_unread_code_needs_the_flag_for_several_cells_and_low_memory_logprobs(la
     assert trusted.error == "" and "data-parallel group" in trusted.messages and "plain softmax" in trusted.messages
 
 
+@with_our_cells
 def test_an_unread_spec_gets_one_cell_but_omits_nothing(launch):
     started = launch(f"--spec mine layers {LEAN}")
     assert started.error == "" and not started.options["lean_steps"] and "--spec mine layers" in started.messages
 
 
+@with_our_cells
 def test_a_shipped_spec_and_a_reward_function_need_no_flag(launch):
     code = f"--spec {FRAMEWORK}_plugins.models.qwen3_5 get_qwen3_5_spec --custom-rm-path mine.reward"
     started = launch(f"{code} --lean-steps {TWO_CELLS} {LOW_MEMORY}")
