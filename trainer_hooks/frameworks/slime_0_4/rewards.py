@@ -33,7 +33,6 @@ def normalize_by_prompt(args: Namespace, samples: Sequence[Any]) -> tuple[list[f
             group += [rows] if shares_reward else [[row] for row in rows]
         groups_by_size[len(group)].append(group)
     advantages = [0.0] * len(samples)
-    groups_by_size.pop(1, None)  # A single member is its own baseline, and has no deviation.
     for size, groups in groups_by_size.items():
         members = [member for group in groups for member in group]
         normalized = _normalize_regular_batch(args, [samples[member[0]] for member in members], size)
@@ -85,6 +84,7 @@ def _normalize_regular_batch(args: Namespace, samples: Sequence[Any], size: int)
     for row, sample in enumerate(copies):
         sample.group_index, sample.index, sample.rollout_id = row // size, row, row
     options = Namespace(**vars(args) | {"n_samples_per_prompt": size, "rollout_batch_size": len(samples) // size})
+    options.grpo_std_normalization &= size > 1  # A single sample has no deviation.
     builder = object.__new__(SlimeTargets.normalize_rewards.owner)  # Its constructor would load this module's function.
     builder.args, builder.custom_reward_post_process_func = options, None
     advantages: list[float] = SlimeTargets.normalize_rewards.get()(builder, copies)[1]
