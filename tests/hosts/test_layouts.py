@@ -140,7 +140,8 @@ def largest_error(shards, right_shards):
 
 def cases():
     for family in FAMILIES:
-        for role in ("actor", "critic"):
+        # A critic differs only in its head, so a dense model and one with every other kind of layer cover it.
+        for role in ("actor", "critic") if family in ("qwen3", "qwen3_5_moe") else ("actor",):
             layouts = ["packed", "tp", "cp", "pp"]
             if "moe" in family or "next" in family:
                 layouts += ["ep", "tp and ep", *["tp, whole experts"] * (not HAS_OLD_MEGATRON)]
