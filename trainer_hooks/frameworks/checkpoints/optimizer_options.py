@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any
 
-from megatron_rollout.patches import patched
+from megatron_rollout.patches import Original, patched
+from trainer_hooks.frameworks.adapter import adapter
 
 #: The entries of a parameter group that come from options. The scheduler derives `lr` and `weight_decay` from them.
 _SETTINGS = ("max_lr", "min_lr", "start_wd", "end_wd", "betas", "eps", "momentum", "momentum_beta")
@@ -34,9 +36,27 @@ def keeping_options(optimizer: Any, scheduler: Any) -> Iterator[None]:
     scheduler.step(increment=0)
 
 
+def load_saved_rates(args: Namespace) -> None:
+    """Let --use-checkpoint-opt_param-scheduler load parameter groups whose rates differ from the command's. An init hook."""
+
+    @adapter().targets.load_checkpoint.wrapper()
+    def load_with_other_rates(
+        original: Original, chunks: object, optimizer: Any, *more: object, **named: object
+    ) -> Any:
+        """Find the saved parameter groups, although the command has another --lr or --min-lr."""
+        if optimizer is None:
+            return original(chunks, optimizer, *more, **named)
+        with _matching_groups_without_settings(optimizer, takes_settings=True):
+            return original(chunks, optimizer, *more, **named)
+
+
 @contextlib.contextmanager
-def _matching_groups_without_settings(optimizer: Any) -> Iterator[None]:
-    """Keep newer releases of megatron-core from finding a saved parameter group by its learning rate."""
+def _matching_groups_without_settings(optimizer: Any, *, takes_settings: bool = False) -> Iterator[None]:
+    """Keep newer releases of megatron-core from finding a saved parameter group by its learning rate.
+
+    Args:
+        takes_settings: Whether each group goes on with the settings of the saved one, and so must not get another's.
+    """
     sharded, plain = (
         importlib.import_module(f"megatron.core.optimizer.{n}") for n in ("distrib_optimizer", "optimizer")
     )
@@ -44,7 +64,8 @@ def _matching_groups_without_settings(optimizer: Any) -> Iterator[None]:
     keys = tuple(key + "_ignored" * (key in _SETTINGS) for key in getattr(plain, "param_group_identifier_keys", ()))
     identifiers = [tuple(group.get(key) for key in keys) for group in optimizer.param_groups]
     # Only the distributed optimizer can give two groups the same saved one.
-    modules = (sharded, plain) if len(set(identifiers)) == len(identifiers) else (sharded,)
+    tolerant = () if takes_settings else (sharded,)
+    modules = (sharded, plain) if len(set(identifiers)) == len(identifiers) else tolerant
     with contextlib.ExitStack() as patches:
         for module in modules:
             if hasattr(module, "param_group_identifier_keys"):

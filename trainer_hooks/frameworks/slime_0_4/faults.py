@@ -91,4 +91,13 @@ FAULTS = (
         "slime/backends/sglang_utils/sglang_engine.py",
         "use nccl",
     ),
+    Fault(
+        options="--use-checkpoint-opt_param-scheduler with a new --lr or --min-lr",
+        effect="the resume fails, because Megatron looks for saved parameter groups that have the new rates",
+        upstream="None",
+        applies=lambda args: view(args).use_checkpoint_opt_param_scheduler,
+        file="megatron/core/optimizer/optimizer.py",
+        has="*_param_group_override_keys()",
+        correction="trainer_hooks.frameworks.checkpoints.optimizer_options.load_saved_rates",
+    ),
 )
