@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.credentials import cleaned
 
 logger = logging.getLogger(__name__)
 _reported: set[Path] = set()
@@ -82,6 +83,6 @@ def save_traceback(error: BaseException, output_dir: str) -> str:
     with optional_file(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("a") as file:
-            traceback.print_exception(error, file=file)
+            file.write(cleaned("".join(traceback.format_exception(error))))
         return f" (details: {path})"
     return ""

@@ -31,6 +31,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from trainer_hooks.credentials import cleaned
 from trainer_hooks.events.formats import EVENT_LOG_FORMAT, check_format
 from trainer_hooks.events.heartbeat import other_driver
 from trainer_hooks.events.lease import Lease
@@ -38,6 +39,9 @@ from trainer_hooks.events.log_schema import KINDS, check
 from trainer_hooks.migrations.built_in import migrate_event
 
 logger = logging.getLogger(__name__)
+
+#: The fields that may quote an error, and with it a URL that has a password.
+_QUOTES_ERRORS = ("cause", "detail", "unsaved")
 
 
 class LogCorrupt(ValueError):
@@ -142,6 +146,7 @@ class EventLog:
             LogInUse: This writer has lost its lock, and another launch has continued the log. All later calls fail too.
         """
         check(kind, fields)
+        fields |= {name: cleaned(fields[name]) for name in _QUOTES_ERRORS if name in fields}
         with self._lock:
             if self._broken is not None:
                 raise OSError(f"{self.path} is unusable after a failed write") from self._broken

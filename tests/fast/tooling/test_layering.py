@@ -26,7 +26,7 @@ LAYERS = {
         "generation nemo_rl serve",
     ],
     "trainer_hooks": [
-        "migrations",
+        "credentials migrations",
         "events samples",
         "runs",
         "failures arguments",

@@ -5,7 +5,6 @@ The record is a dictionary among the options that Megatron saves, so it is writt
 
 from __future__ import annotations
 
-import copy
 import logging
 import zlib
 from argparse import Namespace
@@ -26,7 +25,7 @@ from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.background import shards_of
 from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices
-from trainer_hooks.frameworks.credentials import without_credentials
+from trainer_hooks.frameworks.credentials import filter_checkpoints
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import Settings
 
@@ -63,6 +62,7 @@ class CheckpointRecord:
         """Patch the framework's functions that load and save the trained model."""
         targets = adapter().targets
         get_args = targets.get_args.get()
+        filter_checkpoints()  # A role's own options can replace the init hook that does this.
 
         @targets.save_checkpoint.wrapper()
         def save_with_record(
@@ -80,14 +80,6 @@ class CheckpointRecord:
             position = getattr(scheduler, "num_steps", 0)
             get_args().trainer_cell_record = _Record(weights=dict(parts), schedule=position)
             original(rollout, chunks, optimizer, scheduler, **options)
-
-        @wrapper_of("megatron.training.checkpointing", "generate_state_dict")
-        def save_without_credentials(original: Original, *arguments: object, **options: object) -> dict[str, Any]:
-            """Leave keys and passwords out of the saved options, because checkpoints get shared."""
-            state: dict[str, Any] = original(*arguments, **options)
-            saved = state["args"] = copy.copy(state["args"])
-            vars(saved).update(without_credentials(vars(saved)))
-            return state
 
         # The optimizer is compared as it is stored, because some optimizers convert their state when they load it.
         @wrapper_of("megatron.core.dist_checkpointing", "save")

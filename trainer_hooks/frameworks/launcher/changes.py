@@ -11,6 +11,7 @@ from pathlib import PurePath
 from typing import Any
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.credentials import without_credentials
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_same_directory, path_of
@@ -19,7 +20,6 @@ from trainer_hooks.frameworks.checkpoints.load_options import NAMES
 from trainer_hooks.frameworks.checkpoints.refusals import new_directories
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.credentials import without_credentials
 from trainer_hooks.frameworks.launcher.command_line import options_in
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
