@@ -37,10 +37,9 @@ def retry_aborted_episodes() -> None:
         """Generate a group again if an abort has cut off one of its segments."""
         prompts = copy.deepcopy(group)
         episodes = await original(args, group, **options)
+        samples: list[Any] = list(flattened(episodes))
         # A generator marks an episode that has failed for good as removed, and a retry would fail again.
-        is_cut_off = any(
-            sample.status == sample.Status.ABORTED and not sample.remove_sample for sample in flattened(episodes)
-        )
+        is_cut_off = any(sample.status == sample.Status.ABORTED and not sample.remove_sample for sample in samples)
         if not (is_cut_off and any(isinstance(episode, list) for episode in episodes)):
             return episodes
         for prompt in prompts:  # slime cannot take segments back, so the group's finished episodes start again too.
