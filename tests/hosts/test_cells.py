@@ -101,6 +101,18 @@ def test_cells_are_offloaded(dense: Path, tmp_path: Path, moment: str, wait: boo
 
 
 @slime
+def test_heals_of_offloaded_cells_in_bfloat16_change_no_bit(dense: Path, tmp_path: Path, monkeypatch) -> None:
+    """The actor heals between two rollouts, and the critic in the middle of one."""
+    monkeypatch.setenv("TESTBED_BFLOAT16", "1")
+    more = "--advantage-estimator", "ppo", "--use-kl-loss", "--kl-loss-coef", "0.1", "--ref-load", f"{dense}/hf"
+    faults = ["before_vote:SIGKILL:trainer:0@1", "after_step:SIGKILL:critic:1@1"]
+    healed = train_in_cells(dense, tmp_path / "healed", *more, faults=faults, wait=True)
+    check(healed, 2, dead=2)
+    undisturbed = train_in_cells(dense, tmp_path / "undisturbed", *more)
+    assert [distance(undisturbed.weights[0], cell) for cell in healed.weights] == [0, 0]
+
+
+@slime
 def test_a_cell_is_suspended_and_resumed_over_http(dense: Path, tmp_path: Path) -> None:
     with cells_of(dense, tmp_path, rollouts=2) as (group,):
         group.args.control_port = 0

@@ -46,6 +46,19 @@ def _ignore_output_type(_: Any) -> None:
     _stand_in(GPTModel, "forward", lambda self, *given, fp32_output=None, **more: forward(self, *given, **more))
 
 
+@wrapt.when_imported("miles.backends.megatron_utils.named_weights")
+def _read_paused_weights_from_their_backup(weights: Any) -> None:
+    """Ask the memory saver for the backup of a CPU tensor too. Miles asks only for those on a GPU."""
+
+    def backup_if_paused(tensor: Any) -> Any:
+        from torch_memory_saver import torch_memory_saver
+
+        backup = torch_memory_saver.get_cpu_backup(tensor, zero_copy=True)
+        return tensor if backup is None else backup
+
+    _stand_in(weights, "_maybe_get_cpu_backup", backup_if_paused)
+
+
 @wrapt.when_imported("miles.platforms")
 def _stand_in_for_the_accelerator(platforms: Any) -> None:
     """Make the CPU the platform of Miles, which also calls `torch.accelerator` directly."""

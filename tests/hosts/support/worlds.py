@@ -81,16 +81,6 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
         """Train on what the critic's `train` has returned. The frameworks take that in different positions."""
         return self.train(rollout, batch, external_data=values)
 
-    def sleep(self) -> None:
-        """Sleep, and fill weights and gradients with NaN, because a real offload keeps only the weight backups."""
-        super().sleep()
-        if self.role == "actor":
-            with torch.no_grad():
-                for chunk in self.model:
-                    for parameter in chunk.parameters():
-                        parameter.fill_(torch.nan)
-                        parameter.main_grad.fill_(torch.nan)
-
     def weights(self) -> Weights:
         """Return this rank's parameters and router biases in float32, with global expert numbers."""
         named = framework_module("backends.megatron_utils.update_weight.common").named_params_and_buffers
@@ -280,6 +270,7 @@ class Harness:
         args = copy.deepcopy(self.args)
         if role == "critic":
             args.load = str(self.log.parent / "iter_0000000")
+            args.disable_param_buffers_cpu_backup = False  # As in the frameworks' drivers.
         return args
 
     def start(
