@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from megatron_rollout.model.checkpoint import HFReader
-from trainer_hooks.export.writing import open_base
+from trainer_hooks.export.writing import checked, open_base
 from trainer_hooks.frameworks.checkpoints.adapters import PEFT_PREFIX, read_manifest
 from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
 from trainer_hooks.frameworks.checkpoints.same_model import config_settings
@@ -34,7 +34,7 @@ def export_adapter(checkpoint: Path, base_model: str | None, directory: Path) ->
         stored = torch.load(folder / _PICKLED_WEIGHTS, map_location="cpu", weights_only=True)
     settings = read_manifest(checkpoint).get("model", {}) if (checkpoint / ADAPTER_MARK).exists() else {}
     base = open_base(base_model, config_settings(settings))
-    factors = {name.removeprefix(PEFT_PREFIX): tensor for name, tensor in stored.items()}
+    factors = {name.removeprefix(PEFT_PREFIX): tensor for name, tensor in checked(stored.items())}
     # With the full names, PEFT puts no adapter on a module of the same short name that was not trained.
     config["target_modules"] = sorted({_module_of(name, tensor, config["r"], base) for name, tensor in factors.items()})
     config["base_model_name_or_path"] = str(base.directory.absolute())

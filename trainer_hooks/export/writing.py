@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import uuid
 from collections import Counter
@@ -18,6 +19,7 @@ from safetensors.torch import save_file
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 from megatron_rollout.model.config_summary import changed_settings, summarize_config
 from megatron_rollout.model.weights import copy_description
+from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights, checked_weights
 
 type Tensors = Iterable[tuple[str, torch.Tensor]]
 
@@ -77,7 +79,7 @@ def write_model(trained: Tensors, base: HFReader, directory: Path) -> str:
                 sizes[tensor.dtype] += tensor.nbytes
             shard.clear()
 
-    write(trained)
+    write(checked(trained))
     summary, dtype = f"{len(files)} tensors from the checkpoint", max(sizes, key=sizes.__getitem__)
     others = [
         name for name in base.files if not (name in files or base.fused_in(name) in files or name.endswith(_HEAD))
@@ -89,6 +91,24 @@ def write_model(trained: Tensors, base: HFReader, directory: Path) -> str:
     return summary + (
         f", and {len(others)} untrained ones, such as {others[0]}, from {base.directory}" if others else ""
     )
+
+
+def checked(trained: Tensors) -> Tensors:
+    """Pass on a checkpoint's tensors, and raise ValueError if one is not finite or all matrices of a layer are zero.
+
+    A checkpoint does not show which rank has written a matrix, but a rank that has lost its weights has lost whole layers.
+    """
+
+    def layer_of(name: str) -> str:
+        return layer[0] if (layer := re.match(r".*?\blayers\.\d+", name)) else "the embeddings and the output layer"
+
+    try:
+        yield from checked_weights(trained, layer_of)
+    except UndefinedWeights as error:
+        raise ValueError(
+            f"the checkpoint does not hold a trained model, because {error}. Export an earlier one, or see "
+            '"Faults that may have harmed a stored run" in CHANGELOG.md'
+        ) from None
 
 
 def _shards(tensors: Tensors) -> Iterator[dict[str, torch.Tensor]]:

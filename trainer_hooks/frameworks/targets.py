@@ -29,6 +29,7 @@ class Feature(enum.StrEnum):
     AHEAD = "--max-rollouts-ahead"
     ROPE_SCALING = "RoPE scaling in the trainer"
     INIT_HOOKS = "hooks in the train actors"
+    CHECKED_SAVES = "the check of the weights before a save"
     DUMP_SETTINGS = "the settings in a rollout's dump"
     OPEN_SAMPLES = "open samples in checkpoints"
     ADMIN_TOKEN = "the servers' admin token"
@@ -126,6 +127,8 @@ class Targets:
     #: The loads of the trained model, and of the reference model and the teacher.
     load_checkpoint: Target
     load_other_checkpoint: Target
+    #: The function with which the train actor saves a model or an adapter, and Megatron's function that it calls.
+    save: Target
     save_checkpoint: Target
     get_args: Target
     named_weights: Target

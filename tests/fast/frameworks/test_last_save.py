@@ -1,19 +1,19 @@
 """When the live cells save before a launch ends, and when they must not."""
 
+import contextlib
 import threading
 import time
 from types import SimpleNamespace
 
 import pytest
 import ray
-import torch
 
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.supervision.diagnosis import Cause, Diagnosis
 from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
 from trainer_hooks.frameworks.driver import live_groups
-from trainer_hooks.frameworks.rank.state import StatefulRank
+from trainer_hooks.frameworks.rank.saving import SavingRank
 from trainer_hooks.frameworks.restart import exit_path, last_save
 from trainer_hooks.frameworks.server_losses import NoLiveEngines, WeightsNotFinite
 from trainer_hooks.frameworks.settings import Settings
@@ -42,9 +42,6 @@ class Group:
     def take_gpus_from_servers(self):
         self.takes += 1
 
-    def has_finite_weights(self):
-        return self.is_finite
-
     def stop_pruning(self):
         self.prunes = False
 
@@ -54,6 +51,9 @@ class Group:
 
     def save(self, rollout, force_sync, for_recovery=False):
         assert force_sync and not self.prunes
+        if not self.is_finite:
+            self.failure = f"the {self.role}'s weights are not finite"
+            return
         self.latest = rollout
         self._calls.append((self.role, rollout))
 
@@ -119,7 +119,11 @@ def test_every_end_leads_to_a_save_unless_the_cells_or_their_weights_are_lost(mo
         (dict(actor={"save": lambda *_, **__: None}), [], "the disk of --save is full"),
         (dict(actor={"save": interrupt}), [], "a second Ctrl-C"),
         (dict(actor={"trained": 5}, critic={"trained": 5}), [], "the dataset position of rollout 5 is missing"),
-        (dict(critic={"is_finite": False}, actor={"pending": 4}), [], "the critic's weights are not finite"),
+        (
+            dict(critic={"is_finite": False}, actor={"pending": 4}),
+            [("actor", 4)],
+            "the critic's weights are not finite",
+        ),
         (dict(critic={"trained": 5}), [], "only partly trained"),
         (dict(actor={"is_within_rollout": True, "pending": 3}), [("actor", 3)], "only partly trained"),
         (dict(data_source_path="own.Source", recovery_save_interval=5), [("actor", 4), ("critic", 4)], ""),
@@ -185,15 +189,19 @@ def test_a_written_checkpoint_is_completed_first(monkeypatch, error, completes):
     assert saves_after(monkeypatch, error, actor={"pending": 3}) == expected * completes
 
 
-@pytest.mark.parametrize("value", [1.0, torch.nan, torch.inf])
-def test_a_rank_checks_the_policy_and_not_the_reference(value):
-    model = torch.nn.Linear(2, 2)
-    rank = SimpleNamespace(
-        model=[model], role="actor", _active_model_tag="ref", _onloaded=lambda phase: torch.no_grad()
-    )
-    rank._switch_model = lambda tag: model.bias.fill_(value)
-    rank._use_policy = lambda: StatefulRank._use_policy(rank)
-    assert StatefulRank.has_finite_weights(rank) == (value == 1.0)
+def test_a_rank_saves_the_policy_and_not_the_reference():
+    class Actor:
+        role, _active_model_tag, args = "actor", "ref", SimpleNamespace(async_save=False)
+
+        def _switch_model(self, tag):
+            self._active_model_tag = tag
+
+        def save_model(self, rollout_id, force_sync):
+            self.saved = self._active_model_tag
+
+    rank = type("Rank", (SavingRank, Actor), {"_onloaded": lambda *_: contextlib.nullcontext()})()
+    rank.save_model(0, keep_checkpoint=True)
+    assert rank.saved == "actor"
 
 
 def test_a_watchdog_interrupts_the_script_and_the_launch_saves_and_fails(tmp_path, monkeypatch):

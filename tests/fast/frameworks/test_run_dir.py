@@ -6,6 +6,7 @@ import time
 from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import yaml
@@ -14,6 +15,7 @@ from saving_runs import Script, rollouts_in
 from test_lean_steps import options
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights
 from trainer_hooks.events import heartbeat
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
@@ -308,6 +310,6 @@ def test_a_user_can_branch_from_the_point_of_a_resume_until_the_script_saves(tmp
 def test_weights_that_are_not_finite_replace_no_checkpoint(tmp_path, monkeypatch):
     script = measured_run(tmp_path)
     script.run_in_cells(1)
-    monkeypatch.setattr("saving_runs._Cells.has_finite_weights", lambda _: False)
+    monkeypatch.setattr("saving_runs.Trainer.save_model", mock.Mock(side_effect=UndefinedWeights("not finite")))
     script.run_in_cells(2)
     assert rollouts_in(tmp_path / "save") == [0]

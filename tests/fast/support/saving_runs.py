@@ -174,9 +174,6 @@ class _Cells(cell_group.FrameworkCells):
         run.savers.append(self.saver)
         cell_group.live_groups[role] = self
 
-    def has_finite_weights(self):
-        return True
-
     def _train(self, rollout, prompts, _):
         run = self.run
         self._finalize_save(rollout)

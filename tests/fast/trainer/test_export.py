@@ -1,6 +1,8 @@
 """`megatron-rollout export` for the built-in trainer and for adapters, and what it leaves behind when it fails."""
 
+import contextlib
 import json
+import re
 import shutil
 import tarfile
 from pathlib import Path
@@ -14,7 +16,7 @@ from training_support import _batch, _trainer
 from megatron_rollout.model.checkpoint import HFReader
 from trainer_hooks.arguments import run_point
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot
-from trainer_hooks.export import writing
+from trainer_hooks.export import built_in, writing
 from trainer_hooks.export.cli import export
 from trainer_hooks.frameworks.checkpoints.adapters import write_for_peft
 from trainer_hooks.trainer.checkpoint_files import mapped_rank
@@ -154,3 +156,34 @@ def test_an_adapter_gets_the_names_of_peft_or_is_refused(tmp_path):
     torch.testing.assert_close(load_file(file.with_suffix(".safetensors")), weights, rtol=0, atol=0)
     exported(tmp_path / "a/saved:0", tmp_path / "again", base)
     torch.testing.assert_close(load_file(tmp_path / "again/adapter_model.safetensors"), weights, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("names", "value", "problem"),
+    [
+        (r"layers\.0\..*down_proj", 0.0, None),
+        (r"layers\.0\.", 0.0, r"all 7 matrices of model\.layers\.0 are zero"),
+        (r"model\.norm", torch.nan, r"the weight model\.norm\.weight is not finite"),
+    ],
+)
+def test_undefined_weights_are_not_exported(stored, monkeypatch, names, value, problem):
+    whole_tensors = built_in._whole_tensors
+
+    def damaged(*arguments):
+        for name, tensor in whole_tensors(*arguments):
+            yield name, tensor.fill_(value) if re.search(names, name) else tensor
+
+    monkeypatch.setattr(built_in, "_whole_tensors", damaged)
+    with pytest.raises(ValueError, match=problem) if problem else contextlib.nullcontext():
+        exported("grpo")
+    assert [path.name for path in stored.glob("*out*")] == ([] if problem else ["out"])
+
+
+def test_an_adapter_of_zeros_is_not_exported(tmp_path):
+    unpack(TESTS / "hosts/stored/348bd976-lora-run.tar.xz", tmp_path)
+    saved = torch.load(file := tmp_path / "a/saved/iter_0000000/adapter/adapter_model.bin")
+    torch.save({name: tensor * ("lora_A" in name) for name, tensor in saved.items()}, file)
+    exported(tmp_path / "a/saved:0", tmp_path / "untrained", tmp_path / "job/hf")
+    torch.save({name: tensor * 0 for name, tensor in saved.items()}, file)
+    with pytest.raises(ValueError, match="does not hold a trained model"):
+        exported(tmp_path / "a/saved:0", tmp_path / "out", tmp_path / "job/hf")

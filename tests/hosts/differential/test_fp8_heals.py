@@ -14,8 +14,9 @@ import torch
 from framework_modules import framework_module
 
 from trainer_hooks.cells.ranks.checksums import fingerprint
-from trainer_hooks.cells.ranks.state import replicated_weights
+from trainer_hooks.cells.ranks.state import named_weights, replicated_weights
 from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
+from trainer_hooks.cells.ranks.undefined_weights import checked_weights
 from trainer_hooks.frameworks.rank.state import StatefulRank
 
 pytestmark = pytest.mark.transformer_engine
@@ -110,7 +111,7 @@ def heal(source, target):
 
 def assert_same_training(source, target):
     assert fingerprint(replicated_weights(target.model[0])) == fingerprint(replicated_weights(source.model[0]))
-    assert target.has_finite_weights()
+    assert list(checked_weights(named_weights(target.model[0]), lambda _: "the model"))
     expected = source.later_results()
     assert all(tensor.isfinite().all() and tensor.any() for tensor in expected)
     torch.testing.assert_close(target.later_results(), expected, rtol=0, atol=0)

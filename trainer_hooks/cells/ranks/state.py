@@ -64,10 +64,15 @@ def named_tensors(state: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
             yield from named_tensors(value, f"{path}/{key}")
 
 
+def named_weights(model: torch.nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """Yield what training changes in a model: parameters and MoE router biases."""
+    yield from model.named_parameters()
+    yield from ((name, buffer) for name, buffer in model.named_buffers() if name.endswith("expert_bias"))
+
+
 def replicated_weights(model: torch.nn.Module) -> Iterator[Tensor]:
-    """Yield the tensors that must be bitwise equal in all cells: parameters and MoE router biases."""
-    biases = [buffer for name, buffer in model.named_buffers() if name.endswith("expert_bias")]
-    for weight in (*model.parameters(), *biases):
+    """Yield the tensors that must be bitwise equal in all cells."""
+    for _, weight in named_weights(model):
         yield from weight_values(weight)
 
 

@@ -359,10 +359,6 @@ class FrameworkCells(ScheduledSaves):
         """Whether the cells are partway through a rollout: they have committed steps since finishing rollout `trained`."""
         return self.run.arbiter.committed.get(self.role) != self._last_step
 
-    def has_finite_weights(self) -> bool:
-        """Ask one live cell whether its weights are free of NaN and infinity. The timeout is that of a training step."""
-        return all(self.cells.on_one(_remote_call("has_finite_weights"), self.timeouts.progress_s)[1])
-
     def take_gpus_from_servers(self) -> None:
         """Kill colocated servers and their rollout manager to free the trainer's GPU memory."""
         if self._manager is None or not view(self.args).colocate or view(self.args).debug_train_only:

@@ -36,9 +36,6 @@ class ScheduledSaves:
             self.run.request_gpus(self.args)
         return is_last
 
-    def has_finite_weights(self) -> bool:
-        raise NotImplementedError
-
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
         return self._save(rollout_id, force_sync, for_recovery=False)
 
@@ -59,8 +56,6 @@ class ScheduledSaves:
         is_wanted = makes_up or is_timely or is_recovery_due(self.args, rollout_id)
         is_due = is_wanted and not script_saves_after(self.args, rollout_id)
         if is_due and self.run.allows_recovery_save(self.args, rollout_id):
-            if is_timely and not self.has_finite_weights():  # The checkpoint might replace the run's only sound one.
-                return self.run.skip_recovery_save(rollout_id)
             force_sync = makes_up or rollout_id + 1 == view(self.args).num_rollout
             self._save(rollout_id, force_sync, for_recovery=True, keep=self.run.makes_up_after.get(rollout_id, False))
             if self.saver.latest != rollout_id and not self.saver.is_writing:

@@ -77,6 +77,7 @@ class ManagerTargets(Targets):
     setup_model = Target(_MODEL, "setup_model_and_optimizer(args, role)", _EXACT, _LOW_MEMORY, Feature.ROPE_SCALING)
     load_checkpoint = Target(_MODEL, "load_checkpoint", _CELLS)
     load_other_checkpoint = Target(_ACTOR, "load_checkpoint", _CELLS)
+    save = Target(_ACTOR, "save(model)", _CELLS, Feature.CHECKED_SAVES)
     save_checkpoint = Target(_MODEL, "save_checkpoint", _CELLS)
     get_args = Target(_MODEL, "get_args", _CELLS)
     named_weights = Target(_ACTOR, "named_params_and_buffers", _CELLS)

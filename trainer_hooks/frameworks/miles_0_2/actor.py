@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch.distributed as dist
-from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.utils.workers.rpc.common.metadata import rpc
 
 from megatron_rollout.patches import Original, wrapper_of
@@ -20,12 +19,13 @@ from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.credentials import without_credentials
 from trainer_hooks.frameworks.miles_0_2.hooks import plain, rank_options
+from trainer_hooks.frameworks.miles_0_2.offloading import RestoringRank
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.rank.saving import SavingRank, options_off
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 
 
-class LoggedRank(SavingRank, MegatronTrainRayActor):
+class LoggedRank(SavingRank, RestoringRank):
     """The train actor. `role.py` calls the methods that Miles' own class lacks."""
 
     _has_state = False
@@ -108,8 +108,6 @@ class LoggedRank(SavingRank, MegatronTrainRayActor):
     def _onloaded(self, phase: str) -> Iterator[None]:
         if was_asleep := self._asleep:
             self.wake_up()
-            if self.role == "actor":  # The memory of the weights may have no copy but this one.
-                self._switch_model("actor")
         yield
         if was_asleep:
             self.sleep()

@@ -200,9 +200,6 @@ class Role(ScheduledSaves):
                 return cell, results
         raise self._loss()
 
-    def has_finite_weights(self) -> bool:
-        return all(self.save_on_one(lambda cell: [actor.has_finite_weights.remote() for actor in cell.actors], [])[1])
-
     def offload(self) -> object:
         return self.by_cell(self.live, lambda _, actor: actor.sleep.remote(), self.timeouts.checkpoint_s)
 

@@ -44,14 +44,11 @@ class WorkerTargets(Targets):
     actor_methods = tuple(
         Target(_ACTOR, f"MegatronTrainRayActor.{name}", _CELLS)
         for name in (
-            "init",
-            "train",
-            "save_model(rollout_id, force_sync)",
-            "sleep",
-            "wake_up",
-            "_awake_for_collectives",
+            *("init", "train", "save_model(rollout_id, force_sync)", "sleep", "wake_up"),
+            *("_awake_for_collectives", "_update_receiver_weights", "_load_auxiliary_checkpoints"),
         )
     )
+    save = Target(_ACTOR, "save(model)", _CELLS, Feature.CHECKED_SAVES)
     setup_model = Target(_MODEL, "setup_model_and_optimizer(args, role)", _EXACT, Feature.ROPE_SCALING)
     load_checkpoint = Target(_MODEL, "load_checkpoint", _CELLS)
     save_checkpoint = Target(_MODEL, "save_checkpoint", _CELLS)

@@ -14,11 +14,8 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from megatron_rollout.runtime.fault_injection import fault_point
-from trainer_hooks.cells.ranks.state import (
-    load_raw_tensor,
-    raw_tensor,
-    replicated_weights,
-)
+from trainer_hooks.cells.ranks.state import load_raw_tensor, raw_tensor
+from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
@@ -29,6 +26,7 @@ from trainer_hooks.frameworks.trainer_protocols import WeightBackups
 
 #: The options that make the frameworks do more in a save than write the checkpoint.
 _AFTER_CHECKPOINT = ("save_hf", "custom_megatron_post_save_hook_path")
+_KNOWN_TO_ALL_RANKS = (CheckpointException, UndefinedWeights)
 
 
 class SavingRank:
@@ -75,7 +73,7 @@ class SavingRank:
         Args:
             keep_checkpoint: Skip Megatron's checkpoint, and do only what follows it, such as an export.
             for_recovery: Write only Megatron's checkpoint, without exports or post-save hooks.
-            may_fail: Report a failed write instead of raising, if all ranks of the cell learn of it.
+            may_fail: Report a failed or refused write instead of raising, if all ranks of the cell learn of it.
         """
         with self._onloaded("save"):
             fault_point("checkpoint")
@@ -90,8 +88,8 @@ class SavingRank:
                         save_reference(self.args, rollout_id, self.model, self._backups())
                 with self._without(turned_off), _hide_overwrite_warning(for_recovery):
                     super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
-            except (CheckpointException, OSError, RuntimeError) as error:  # torch reports some writes as RuntimeError.
-                if not (may_fail and (isinstance(error, CheckpointException) or dist.get_world_size() == 1)):
+            except (*_KNOWN_TO_ALL_RANKS, OSError, RuntimeError) as error:  # torch reports some writes as RuntimeError.
+                if not (may_fail and (isinstance(error, _KNOWN_TO_ALL_RANKS) or dist.get_world_size() == 1)):
                     raise
                 return earlier._replace(error=first_line(error))
             return SaveReport(earlier.complete | self._completed(), earlier.failure)
@@ -111,16 +109,6 @@ class SavingRank:
             with self._onloaded("check"):
                 self._switch_model("actor")  # The framework has loaded the reference model last.
                 self._load_backup("ref", saved_reference(args, rollout, self.model, self._backups()))
-
-    def has_finite_weights(self) -> bool:
-        """Return whether this rank's weights are free of NaN and infinity.
-
-        For quantized weights, only the scales are checked.
-        """
-        with self._onloaded("save"):
-            self._use_policy()
-            weights = [weight for chunk in self.model for weight in replicated_weights(chunk)]
-            return all(weight.isfinite().all() for weight in weights if weight.element_size() > 1)
 
     def complete_save(self) -> SaveReport:
         """Wait for the files of an asynchronous save, and finalize it."""

@@ -87,12 +87,10 @@ def _save_roles(actor: SavingCells, rollout: int) -> None:
 
 
 def _prepare(actor: SavingCells, groups: list[SavingCells]) -> None:
-    """Free the GPUs for the cells' last save, and raise CannotSave if their weights are not finite."""
+    """Free the GPUs for the cells' last save."""
     actor.take_gpus_from_servers()
     if len(groups) > 1 and view(actor.args).offload_train:  # The roles take turns on the same GPUs.
         for group in groups:
             group.offload()
     for group in groups:
         group.saver.stop_pruning()  # These weights may be what killed the servers, so keep the earlier checkpoints.
-        if not group.has_finite_weights():
-            raise CannotSave(f"the {group.role}'s weights are not finite")

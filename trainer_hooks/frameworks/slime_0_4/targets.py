@@ -83,6 +83,7 @@ class SlimeTargets(Targets):
     setup_model = Target(_MODEL, "setup_model_and_optimizer(args, role)", EXACT, LOW_MEMORY, Feature.ROPE_SCALING)
     load_checkpoint = Target(_MODEL, "load_checkpoint", CELLS)
     load_other_checkpoint = Target(_ACTOR, "load_checkpoint", CELLS)
+    save = Target(_ACTOR, "save(model)", CELLS, Feature.CHECKED_SAVES)
     save_checkpoint = Target(_MODEL, "save_checkpoint", CELLS)
     get_args = Target(_MODEL, "get_args", CELLS)
     named_weights = Target(_ACTOR, "named_params_and_buffers", CELLS)

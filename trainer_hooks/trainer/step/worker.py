@@ -29,6 +29,7 @@ from trainer_hooks.cells.quorum import Position, Step
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, read_state
+from trainer_hooks.cells.ranks.undefined_weights import check_model
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
 
@@ -261,11 +262,13 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("save")
     def save_hf(self, directory: str) -> None:
+        check_model([self.trainer.ddp])
         self.trainer.save_hf(directory)
 
     @at_work("checkpoint")
     def take_snapshot(self) -> Position | None:
         """Copy this rank's state to CPU memory, for `write_snapshot`, and return the last step that it holds."""
+        check_model([self.trainer.ddp])
         self._snapshot = Snapshot((self.applied, self.trainer.state()))
         return self.applied
 

@@ -214,9 +214,6 @@ class Rank(StatefulRank, Resident):
     def parallel_config(self):
         return {"dp_size": self.world.plan.dp}
 
-    def has_finite_weights(self):
-        return True
-
     def memory_use(self):
         return None
 
