@@ -97,7 +97,7 @@ def filter_workers(args: Namespace) -> None:
     @wrapper_of("ray", "init")
     def init_with_filters(original: Original, *arguments: object, runtime_env: Any = None, **options: object) -> object:
         """Install the filters for credentials in workers that write files before they call any hook."""
-        environment = dict(runtime_env or {}, worker_process_setup_hook=f"{__name__}.install_filters")
+        environment: dict[str, Any] = dict(runtime_env or {}, worker_process_setup_hook=f"{__name__}.install_filters")
         environment["env_vars"] = environment.get("env_vars", {}) | variables
         return original(*arguments, runtime_env=environment, **options)
 
