@@ -54,13 +54,13 @@ def test_moe_scripts_are_accepted(checkpoints):
     assert list(problems_in(MILES, args)) == []
 
 
-def test_server_options_of_newer_miles_versions(checkpoints, caplog):
+def test_server_options_of_newer_miles_versions(checkpoints):
     later = dict(
         rollout_sampling_logprobs_mode="selected", rollout_top_p=1.0, update_weight_transfer_mode="broadcast_packed"
     )
     assert problems_in(MILES, host_args(checkpoints["qwen3"], **later, rollout_top_k=-1)) == []
     found = problems_in(MILES, host_args(checkpoints["qwen3"], **later, rollout_top_k=8, use_output_store=True))
-    assert [line.split(":")[0] for line in found] == ["--use-output-store"] and "sampling masks" in caplog.text
+    assert [line.split(":")[0] for line in found] == ["--use-output-store"]
 
 
 def started(checkpoint, *given: str, sglang: str) -> Namespace:
@@ -341,13 +341,6 @@ def test_the_serving_cluster_starts_our_servers_while_the_manager_retries_stream
     )
     manager(Namespace())
     assert calls == ["retries", "loads the function"]
-
-
-def test_miles_router_is_recognized_under_its_newer_option(checkpoints, caplog):
-    scoring = dict(rollout_top_logprobs_num=4)
-    assert problems_in(MILES, host_args(checkpoints["qwen3"], **scoring, router="miles")) == [] and not caplog.text
-    assert problems_in(MILES, host_args(checkpoints["qwen3"], **scoring, router="sglang")) == []
-    assert "--use-miles-router" in caplog.text
 
 
 def test_incompatible_framework_is_reported(fake_host, monkeypatch):

@@ -35,7 +35,7 @@ _OF_BOTH_PASSES = ("ppo_kl", "pg_clipfrac", "ess_ratio", "ois", "opsm_clipfrac")
 #: The options of features that came with later releases.
 _LATER_OPTIONS = """
     cluster_backend custom_weight_transfer_protocol_path multimodal_token_space_processing rollout_routed_expert_format
-    rollout_top_logprobs_num router use_output_store worker_comm_backend
+    router use_output_store worker_comm_backend
 """
 
 

@@ -6,9 +6,17 @@ from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.miles_0_2.batch_faults import MEDIA_ROWS
+from trainer_hooks.frameworks.miles_0_2.routers import DROPPED_FIELDS
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.inherited_faults import Fault, weights_without_tis
+from trainer_hooks.frameworks.options.inherited_faults import (
+    PADDED_BUCKETS,
+    Fault,
+    draft_from_disk,
+    has_separate_draft_model,
+    weights_without_tis,
+)
 
 _PROVIDER = "miles.backends.megatron_utils.model_provider"
 
@@ -37,6 +45,31 @@ def use_restoring_ranks(args: Namespace) -> None:
     WorkerTargets.create_ranks.replace(staticmethod(create_restoring), reason="Restore the weights in each wake-up.")
 
 
+def count_shared_adapters_once(args: Namespace) -> None:
+    """Leave the adapters that every EP rank holds out of the gradient norm, on all of those ranks but the first."""
+    from megatron.core import parallel_state
+
+    @wrapper_of("miles.backends.megatron_utils.lora.native.modules.moe", "_mark_expert_param")
+    def with_shared_mark(original: Original, parameter: Any, *arguments: object) -> object:
+        """Count the adapter that the experts share once in the gradient norm."""
+        if getattr(parameter, "_lora_grad_sum_group", None) == "ep":
+            parameter.shared = parallel_state.get_expert_model_parallel_rank() > 0
+        return original(parameter, *arguments)
+
+
+def _updated_servers(args: Namespace) -> list[dict[str, Any]]:
+    """Return SGLang's options for each group of servers that gets the trainer's weights."""
+    groups = (group for model in args.sglang.models if model.update_weights for group in model.server_groups)
+    return [args.sglang.base_args | group.overrides for group in groups if group.worker_type.value != "placeholder"]
+
+
+def _speculates_inexactly(server: dict[str, Any]) -> bool:
+    """Return whether Miles would refuse the server's speculation for score centering, if it were on the command line."""
+    thresholds = {server["speculative_accept_threshold_single"], server["speculative_accept_threshold_acc"]}
+    algorithm = server["speculative_algorithm"]
+    return bool(algorithm) and (algorithm.upper() != "DFLASH" or thresholds != {1.0})
+
+
 #: Miles v0.1.0 has it too.
 VALUE_BIAS = Fault(
     options="--advantage-estimator ppo with --sequence-parallel",
@@ -60,4 +93,40 @@ FAULTS = (
         has="disable_param_buffers_cpu_backup = True",
         correction=use_restoring_ranks,
     ),
+    PADDED_BUCKETS,
+    MEDIA_ROWS,
+    Fault(
+        options="--lora-rank with --expert-model-parallel-size, without the bridge",
+        effect="the gradient norm counts the adapters that all experts share once per EP rank, so it clips too strongly",
+        upstream="radixark/miles#5803",
+        applies=lambda args: (
+            args.lora_rank
+            and (view(args).expert_model_parallel_size or 1) > 1
+            and view(args).megatron_to_hf_mode == "raw"
+        ),
+        file="miles/backends/megatron_utils/lora/native/modules/moe.py",
+        lacks="parameter.shared",
+        correction=f"{__name__}.count_shared_adapters_once",
+    ),
+    Fault(
+        options="--loss-type score_centering with speculative decoding in --sglang-config",
+        effect="nothing checks that those servers return the probabilities with which they have sampled",
+        upstream="radixark/miles#5596",
+        applies=lambda args: (
+            args.loss_type == "score_centering" and any(map(_speculates_inexactly, _updated_servers(args)))
+        ),
+        file="miles/utils/score_centering.py",
+        has="= args.sglang_speculative_algorithm",
+        remedy="use DFLASH with acceptance thresholds of 1, or no speculation",
+    ),
+    draft_from_disk(
+        "--update-weight-transfer-mode disk-delta",
+        lambda args: (
+            args.update_weight_transfer_mode == "disk-delta"
+            and any(has_separate_draft_model(args, server) for server in _updated_servers(args))
+        ),
+        "miles/backends/sglang_utils/sglang_api_client.py",
+        "use broadcast",
+    ),
+    *DROPPED_FIELDS,
 )

@@ -6,7 +6,6 @@ import argparse
 import contextlib
 import copy
 import importlib
-import logging
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -14,7 +13,6 @@ from typing import Any
 from megatron_rollout.model.families import FAMILIES
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.serve.args import option_problems
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import (
     common_problems,
@@ -25,8 +23,6 @@ from trainer_hooks.frameworks.options.args import (
 )
 from trainer_hooks.frameworks.servers.process import replace_sglang
 from trainer_hooks.frameworks.settings import Settings
-
-logger = logging.getLogger(__name__)
 
 type _ServedModels = Callable[[argparse.Namespace], Sequence[Any]]
 
@@ -80,12 +76,7 @@ def read_with[T](
 
 def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> list[str]:
     messages = common_problems(args)
-    masks = hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0)
     options = view(args)
-    if (masks or options["rollout_top_logprobs_num"]) and not adapter().has_own_router(args):
-        logger.warning(
-            "sglang-router 0.3.2 drops requests for sampling masks and flat top logprobs; add --use-miles-router"
-        )
     shares_outer = options["experts_shared_outer_loras"] and not options["lora_train_only"]
     if shares_outer and (model := model_of(args)) and model.family == FAMILIES["qwen3_5_moe"]:
         hint = "Miles' bridge sends this model's experts one after the other under the same name; leave it out"
