@@ -30,6 +30,7 @@ class Feature(enum.StrEnum):
     ROPE_SCALING = "RoPE scaling in the trainer"
     INIT_HOOKS = "hooks in the train actors"
     CHECKED_SAVES = "the check of the weights before a save"
+    STAGED_EXPORTS = "exports that appear by renaming"
     DUMP_SETTINGS = "the settings in a rollout's dump"
     OPEN_SAMPLES = "open samples in checkpoints"
     ADMIN_TOKEN = "the servers' admin token"
@@ -130,6 +131,9 @@ class Targets:
     #: The function with which the train actor saves a model or an adapter, and Megatron's function that it calls.
     save: Target
     save_checkpoint: Target
+    #: The function that writes --save-hf, and the path of the init hook that wraps it with `rank/exports.py`.
+    export_model: Target
+    export_hook = ""
     get_args: Target
     named_weights: Target
     train_actor: Target

@@ -76,20 +76,24 @@ def evaluate(tmp_path, monkeypatch):
     for folder in ("numbered/3", "other/1", "best"):
         Path(folder).mkdir(parents=True)
         Path(folder, "model.safetensors").touch()
+    for file in ("torn/3/model-00001.safetensors", "interrupted/.partial/model.safetensors", "notes/notes.txt"):
+        Path(file).parent.mkdir(parents=True)
+        Path(file).touch()
 
     def evaluate(save_hf=None):
-        evaluation.leave_run_alone(args := Namespace(output_dir="run", save_hf=save_hf))
+        evaluation.separate_evaluation_outputs(args := Namespace(output_dir="run", save_hf=save_hf))
         return args
 
     return evaluate
 
 
 def test_an_evaluation_replaces_no_model(evaluate):
-    for new in ("new", "other/{rollout_id}"):
+    for new in ("new", "other/{rollout_id}", "torn/{rollout_id}", "interrupted"):
         assert evaluate(new).save_hf == new
     assert evaluate("numbered/{rollout_id}").save_hf is None
-    with pytest.raises(ConfigError, match="--save-hf best is not empty"):
-        evaluate("best")
+    for taken in ("best", "notes"):
+        with pytest.raises(ConfigError, match=f"--save-hf {taken} is not empty"):
+            evaluate(taken)
 
 
 def test_a_restarted_evaluation_keeps_its_directory_and_its_export(evaluate, monkeypatch):

@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role, separate_critic
 from trainer_hooks.frameworks.launcher.changes import record_options
 from trainer_hooks.frameworks.launcher.command_line import split_at_script, typed_words
-from trainer_hooks.frameworks.launcher.evaluation import leave_run_alone
+from trainer_hooks.frameworks.launcher.evaluation import separate_evaluation_outputs
 from trainer_hooks.frameworks.launcher.origin import parse_with_branch
 from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.launcher.run_dir import expand_command_line
@@ -73,7 +73,7 @@ class Launched(Script):
                 def checked(args):
                     if args.num_rollout != 0:
                         return prepare(args, lambda start: plan.loads(args, start))
-                    leave_run_alone(args)
+                    separate_evaluation_outputs(args)
                     return plan.loads(args, resume.Start(options_by_role(args)))
 
                 with mock.patch.object(resume, "prepare_resume", checked):

@@ -26,6 +26,13 @@ from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import roles_in
 
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}")
+#: One of these files shows that a Hugging Face model is complete.
+EXPORT_MARKS = (
+    "model.safetensors.index.json",
+    "model.safetensors",
+    "pytorch_model.bin.index.json",
+    "pytorch_model.bin",
+)
 #: The locks that this process holds until it ends or restarts, by directory.
 _locks: dict[Path, IO[bytes]] = {}
 
@@ -76,8 +83,19 @@ def _complete_in(directory: str) -> set[int]:
 
 
 def has_export(folder: str) -> bool:
-    """Return whether a folder holds the weights of a Hugging Face model."""
+    """Return whether a folder holds weights of a Hugging Face model, or of a part of one."""
     return any(file for name in ("*.safetensors", "*.bin") for file in Path(folder).glob(name))
+
+
+def has_finished_export(folder: str) -> bool:
+    """Return whether a folder holds a complete Hugging Face model."""
+    return any(Path(folder, name).exists() for name in EXPORT_MARKS)
+
+
+def staging_folders(folder: str) -> tuple[Path, Path]:
+    """Return where an export to `folder` is written at first: if that folder does not exist yet, and if it does."""
+    path = Path(os.path.abspath(folder))
+    return path.with_name(f".{path.name}.partial"), path / ".partial"
 
 
 def _explain_later(actor: Namespace, first_rollout: int, later: int) -> str:

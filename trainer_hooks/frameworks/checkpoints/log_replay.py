@@ -31,6 +31,7 @@ class LogReplay:
         save_directories: By role, the --save of each launch. Releases up to 1898d3d did not log it.
         exports: The rollout, the --save and the --save-hf of each of the script's saves of the actor that began. Releases up
             to 0.6.0 did not log them.
+        interrupted_save: The rollout of the last such save, if the log does not show its end.
         completed: By role, the rollout and the directory of each logged checkpoint that was not rolled back or deleted.
         trained_by: The identity of the driver that has trained each rollout.
         trained_with: The `options_digest` of each launch that has committed a step. Releases up to 50edc53b have None.
@@ -52,6 +53,7 @@ class LogReplay:
         self.known_saves: set[tuple[int, str]] = set()
         self.save_directories: dict[str, list[str]] = defaultdict(list)
         self.exports: list[tuple[int, str, str]] = []
+        self.interrupted_save: int | None = None
         self.completed: dict[str, list[tuple[int, str]]] = defaultdict(list)
         self.trained_by: dict[int, str] = {}
         self.trained_with: set[str | None] = set()
@@ -103,6 +105,8 @@ class LogReplay:
         self.known_saves.add((event["rollout_id"], self._driver))
         if event.get("kept") != "until_next":
             self.exports.append((event["rollout_id"], *self._exports_to["actor"]))
+            if event.get("role") == "actor":
+                self.interrupted_save = event["rollout_id"]
 
     def _on_run_finished(self, event: Event) -> None:
         if self.accepted:  # A launch that finds its run finished exports without a save.
@@ -111,6 +115,8 @@ class LogReplay:
     def _on_checkpoint(self, event: Event) -> None:
         is_written = event.get("seconds") is not None  # A resume also logs the checkpoint that it has loaded.
         self.has_checkpoint |= not (is_written and any(event["steps"].values()))
+        if "actor" in event["steps"]:
+            self.interrupted_save = None
         for role, step in event["steps"].items():
             if step:
                 del self._uncommitted[step[0]]  # A role may train fewer samples than were accepted.

@@ -22,7 +22,7 @@ from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
-from trainer_hooks.frameworks.checkpoints.destinations import has_export
+from trainer_hooks.frameworks.checkpoints.destinations import has_export, has_finished_export, staging_folders
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout, resumed_rollout
@@ -183,6 +183,13 @@ class RoleSaver:
 
         self._cells.save_on_one(begin, self._directories(rollout_id))
 
+    def repair_export(self, rollout_id: int) -> None:
+        """Call `export` after an interrupted save, unless a numbered export shows that the save had come so far."""
+        folder = view(self._args).save_hf.format(rollout_id=rollout_id)
+        if folder in self._own_exports or not has_finished_export(folder):
+            logger.warning("The export of rollout %d was interrupted, and is repeated.", rollout_id)
+            self.export(rollout_id)
+
     def _write(
         self, rollout_id: int, force_sync: bool, *, for_recovery: bool, keep: bool, may_fail: bool
     ) -> list[object]:
@@ -313,7 +320,7 @@ class RoleSaver:
         rollouts = {rollout_id} if self._pending is None else {rollout_id, self._pending.rollout_id}
         directories = [str(checkpoint_dirs.path_of(view(self._args).save or "", rollout)) for rollout in rollouts]
         if exported := view(self._args).save_hf:
-            directories.append(exported.format(rollout_id=rollout_id))
+            directories += [folder := exported.format(rollout_id=rollout_id), str(staging_folders(folder)[0])]
         return directories
 
     def _sees_complete(self, rollout_id: int) -> bool:

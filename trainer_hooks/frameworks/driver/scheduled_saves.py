@@ -20,17 +20,21 @@ class ScheduledSaves:
     run: Run
     saver: RoleSaver
     next_rollout: int
+    saver_class = RoleSaver
 
     def _create_saver(self, group: TrainGroup) -> None:
-        self.saver = RoleSaver(self.args, group, pruner=self.run.pruner, timer=self.run.save_timer)
+        self.saver = self.saver_class(self.args, group, pruner=self.run.pruner, timer=self.run.save_timer)
         self.run.savers.append(self.saver)
 
     def _start_at(self, loaded_start: int) -> bool:
         """Continue the run after the checkpoint that the cells have loaded. Return whether all roles have started."""
         options = view(self.args)
         self.next_rollout = loaded_start if options.start_rollout_id is None else options.start_rollout_id
-        if self.role == "actor" and options.save_hf and options.num_rollout <= self.next_rollout:
-            self.saver.export(self.next_rollout - 1)  # The script trains nothing, and so would export nothing.
+        if self.role == "actor" and options.save_hf:
+            if options.num_rollout <= self.next_rollout:  # The script trains nothing, and so would export nothing.
+                self.saver.export(self.next_rollout - 1)
+            elif self.run.history.interrupted_save == self.next_rollout - 1:
+                self.saver.repair_export(self.next_rollout - 1)
         if is_last := self.role == "critic" or not options.use_critic:  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(self.args)

@@ -9,7 +9,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.checkpoints.directories import is_same_directory
+from trainer_hooks.frameworks.checkpoints.destinations import has_finished_export, staging_folders
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.option_view import view
@@ -26,24 +26,24 @@ def give_schedule(args: Namespace) -> None:
         vars(args).update(weight_decay_incr_style="constant", start_weight_decay=None, end_weight_decay=None)
 
 
-def leave_run_alone(args: Namespace) -> None:
+def separate_evaluation_outputs(args: Namespace) -> None:
     """Give such a launch with cells its own event log, and keep its --save-hf off any model. Raise ConfigError."""
     options, state = view(args), RestartState.current()
     new = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     args.output_dir = state.output_dir if state.is_restart else new  # An --output-dir before the script still wins.
     logger.warning("--num-rollout 0 loads --load %s, resumes no run, and logs to %s.", options.load, args.output_dir)
-    if is_same_directory(options["save_debug_event_data"], f"{options.save}/events"):
-        args.save_debug_event_data = os.path.abspath(f"{args.output_dir}/events")  # Miles would write into the run's.
     if not options.save_hf:
         return
     rollout = loaded_rollout(options_by_role(args)["actor"])
     target = options.save_hf.format(rollout_id=-1 if rollout is None else rollout)
-    if not any(Path(target).glob("*")):
-        return
+    is_finished = has_finished_export(target)
     if target != options.save_hf:  # The script's own option must not be an error.
-        logger.warning("%s already holds an export, which stays. For another, name a new --save-hf.", target)
-        args.save_hf = None
-    elif not state.is_restart:
+        if is_finished:
+            logger.warning("%s already holds an export, which stays. For another, name a new --save-hf.", target)
+            args.save_hf = None
+        return
+    is_interrupted = staging_folders(target)[1].exists() and not is_finished
+    if any(Path(target).glob("*")) and not (is_interrupted or state.is_restart):
         raise ConfigError(
             [f"--save-hf {target} is not empty, and --num-rollout 0 replaces no model; name a new directory"]
         )

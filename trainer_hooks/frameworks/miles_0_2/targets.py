@@ -38,6 +38,9 @@ class WorkerTargets(Targets):
     create_engines = Target("miles.ray.specs.inference", "InferenceEngineSpec.create", _ROLLOUTS)
     create_ranks = Target("miles.ray.specs.train", "TrainerSpec.create", _CELLS)
     create_controller = Target("miles.ray.specs.train", "TrainerControllerSpec.create", _CELLS)
+    create_executor = Target("miles.ray.specs.rollout", "RolloutExecutorSpec.create", _CELLS)
+    save_position = Target("miles.ray.rollout.rollout_executor", "RolloutExecutor.save(rollout_id)", _CELLS)
+    kill_rank = Target("miles.ray.train.cell", "_kill_worker(handle)", _CELLS)
     call_worker = Target(_MANAGER, "_RayWorkerProcess.call_without_result", Feature.ADMIN_TOKEN)
     fail_trainer = Target("miles.ray.train.group", "TrainerController._make_all_cells_failed_error(cause)", _CELLS)
 
@@ -52,6 +55,8 @@ class WorkerTargets(Targets):
     setup_model = Target(_MODEL, "setup_model_and_optimizer(args, role)", _EXACT, Feature.ROPE_SCALING)
     load_checkpoint = Target(_MODEL, "load_checkpoint", _CELLS)
     save_checkpoint = Target(_MODEL, "save_checkpoint", _CELLS)
+    export_model = Target(_ACTOR, "save_hf_model(args, rollout_id, path, raise_on_error)", Feature.STAGED_EXPORTS)
+    export_hook = f"{__package__}.export.stage_exports"
     save_adapter = Target(_MODEL, "save_single_lora(args, iteration)", _CELLS)
     #: Megatron's own options lack those of Miles, and ours.
     get_args = Target(f"{__package__}.hooks", "options_of_rank", _CELLS)
