@@ -87,6 +87,8 @@ class Settings:
     gpus_to_grow = 0
     #: Whether the driver has drawn --rollout-http-token, so that it differs from launch to launch.
     has_drawn_token = False
+    #: Whether the script's own options, or several of the framework's own cells, need threaded train actors.
+    has_threaded_ranks = False
     #: Whether --num-rollout was given besides --num-epoch, which the frameworks then ignore.
     ignores_epochs = False
     #: Our functions that each train actor calls, as in `init_hooks.py`.

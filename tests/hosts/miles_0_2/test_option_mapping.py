@@ -3,6 +3,7 @@
 import importlib
 import sys
 import tarfile
+from fnmatch import fnmatch
 
 import pytest
 from installed_framework import start
@@ -56,6 +57,19 @@ def configuration(words, names):
 )
 def test_an_option_turns_on_the_feature_of_miles(words, line, expected):
     assert alone(configuration, words(line), list(expected)) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "directory"),
+    [
+        ("--save DIR --save-interval 1", "None"),
+        ("--run-dir DIR --save-debug-event-data DIR/checkpoints/events", "DIR/checkpoints/events"),
+        (f"--run-dir DIR {CELLS} {ONE_STEP} --num-rollout 0", "DIR/evaluations/*/events"),
+    ],
+)
+def test_only_the_user_and_miles_checkers_get_its_debug_log(words, tmp_path, line, directory):
+    (chosen,) = alone(configuration, words(line), ["save_debug_event_data"]).values()
+    assert fnmatch(str(chosen), directory.replace("DIR", str(tmp_path)))
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.credentials import without_credentials
 from trainer_hooks.frameworks.miles_0_2.hooks import plain, rank_options
 from trainer_hooks.frameworks.miles_0_2.offloading import RestoringRank
+from trainer_hooks.frameworks.miles_0_2.progress import report_progress
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.rank.saving import SavingRank, options_off
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
@@ -42,6 +43,7 @@ class LoggedRank(SavingRank, RestoringRank):
             self.restore_reference()
         for chunk in self.model:  # Miles itself counts only whole rollouts as progress.
             chunk.register_forward_hook(lambda *_: self._heartbeat.bump())
+        report_progress(role, lambda: self._heartbeat.status().bump_count)
         self._has_state = True
         return start
 
@@ -83,9 +85,9 @@ class LoggedRank(SavingRank, RestoringRank):
             original(args, metrics, step_key)
 
     @rpc(concurrency_group="heartbeat_status")
-    def pulse(self) -> int | None:
-        """Return a number that grows while this rank works, or None if it does not have the run's state yet."""
-        return self._heartbeat.status().bump_count if self._has_state else None
+    def has_state(self) -> bool:
+        """Return whether a replacement has been healed. Only runs with several cells ask, and their actors are threaded."""
+        return self._has_state
 
     def trained_samples(self) -> int:
         """Return the position of the learning rate's schedule."""

@@ -13,9 +13,6 @@ from typing import Any, ClassVar, cast
 import ray
 from miles.ray.checkpointer import PeriodicCheckpointer
 from miles.ray.rollout.rollout_executor import compute_rollout_checkpoint_dir
-from miles.ray.specs.rollout import ROLLOUT_EXECUTOR_POOL_ID
-from miles.ray.specs.train import TRAINER_CONCURRENCY_GROUPS
-from miles.utils.workers.naming import compute_cell_id
 
 from megatron_rollout.patches import Original
 from trainer_hooks.cells.supervision.health import first_line
@@ -26,18 +23,19 @@ from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_sou
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.retention import taken_path
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
 from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch
 from trainer_hooks.frameworks.driver.shares import sample_ids
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.miles_0_2.engines import InferenceHandle, servers, watch_servers
-from trainer_hooks.frameworks.miles_0_2.hooks import take_report
 from trainer_hooks.frameworks.miles_0_2.role import ROLLOUT, Role, TrainerHandle, batches
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
-from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched, workers_of
+from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched
 from trainer_hooks.frameworks.restart.failed_nodes import leave_failing_gpus
 from trainer_hooks.frameworks.restart.launches import end_before_teardown
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
@@ -47,14 +45,19 @@ def follow_run(args: Namespace) -> None:
     """Put our classes between Miles' script and its workers. Call this in the driver."""
     watch_servers(args)
     Pool.restarts = RestartPolicy(max_restarts=args.max_cell_restarts)
-    ranks = {"worker_class": f"{__package__}.actor.LoggedRank", "concurrency_groups": TRAINER_CONCURRENCY_GROUPS}
-    controller = {"worker_class": f"{__package__}.controller.DiagnosingController"}
-    for target, fields in ((WorkerTargets.create_ranks, ranks), (WorkerTargets.create_controller, controller)):
+    ranks: dict[str, object] = {"worker_class": f"{__package__}.actor.LoggedRank"}
+    if not Settings(args).has_threaded_ranks:  # Miles would thread them for our replacement of servers too.
+        ranks["concurrency_groups"] = None
+    for target, fields in (
+        (WorkerTargets.create_ranks, ranks),
+        (WorkerTargets.create_controller, {"worker_class": f"{__package__}.controller.DiagnosingController"}),
+        (WorkerTargets.create_executor, {"worker_class": f"{__package__}.executor.RolloutExecutorWithPositions"}),
+    ):
 
         def create(config: object, create: Any = target.get(), fields: Any = fields) -> object:  # noqa: B008
             return create(config).model_copy(update=fields)
 
-        target.replace(staticmethod(create), reason="Let the driver save through the trainer, and learn of its errors.")
+        target.replace(staticmethod(create), reason="Let the driver save through these workers, and learn of errors.")
 
     @WorkerTargets.trainer_handle.wrapper()
     def logged_trainer(original: Original, config: Any, *, trainer_id: str, **options: object) -> TrainerHandle:
@@ -75,12 +78,20 @@ def _roles() -> list[Role]:
 
 
 class ExecutorHandle(Handle):
-    """The driver's handle on Miles' rollout executor."""
+    """The driver's handle on Miles' rollout executor.
+
+    It saves the dataset position of a rollout as soon as that is generated, before train_async.py draws the next
+    rollout's prompts. The trainer can then save at any later time, whatever becomes of the executor.
+
+    Attributes:
+        temporary_positions: The rollouts whose position only a recovery checkpoint could need.
+    """
 
     current: ClassVar[ExecutorHandle]
 
     def __init__(self, handle: Any, args: Namespace) -> None:
         super().__init__(handle)
+        self.temporary_positions: set[int] = set()
         self._generations = GenerationWatch(args, POLL_S)
         self._is_first = True
 
@@ -93,9 +104,31 @@ class ExecutorHandle(Handle):
 
     async def get(self, rollout_id: int) -> object:
         await self.repeat_lost_evaluation()
-        batch, means = await self._generate(rollout_id, False, self.handle.get(rollout_id))
+        batch, means = await self._generate(rollout_id, False, self._get_with_position(rollout_id))
         batches[rollout_id] = {"samples": sample_ids(rollout_id, range(len(batch.sample_indices or ()))), **means}
         return batch
+
+    async def _get_with_position(self, rollout_id: int) -> object:
+        batch = await self.handle.get(rollout_id)
+        args = _roles()[0].args
+        if args.save and _may_save_position(args, rollout_id):
+            self.temporary_positions.add(rollout_id)
+            try:
+                await self.handle.save_position(rollout_id)
+            except ray.exceptions.RayTaskError as error:
+                if not has_stock_data_source(args):  # Nothing would show that a checkpoint lacks its position.
+                    raise
+                logger.warning("The dataset position of rollout %d was not saved: %s", rollout_id, first_line(error))
+                _delete_unused_position(args, rollout_id)  # An earlier launch may have left another one.
+        return batch
+
+    async def release(self, rollout_id: int) -> None:
+        """Release a trained rollout. An early end does not wait for that, as the next generation may block the executor."""
+        try:
+            await watched(self.handle.release(rollout_id), [], _raise_if_abandoned)
+        except Exception:
+            if not Handle.is_abandoned:
+                raise
 
     async def eval(self, rollout_id: int, **options: object) -> None:
         await self._generate(rollout_id, True, self.handle.eval(rollout_id, **options))
@@ -104,8 +137,7 @@ class ExecutorHandle(Handle):
         began, fields = time.monotonic(), {"rollout_id": rollout_id, "evaluation": is_evaluation}
         self._log("generation_began", **fields, servers=len(servers.cells))
         result = await watched(call, more=self._raise_if_overdue)
-        (executor,) = workers_of(compute_cell_id(pool_id=ROLLOUT_EXECUTOR_POOL_ID, cell_index=0))
-        ended, means = await watched(executor.__ray_call__.remote(take_report, rollout_id, is_evaluation))
+        ended, means = await watched(self.handle.take_report(rollout_id, is_evaluation))
         times = {"seconds": time.monotonic() - began, "at": time.time()}
         self._log("generation_ended", **fields | times | ended)
         if not is_evaluation:
@@ -121,6 +153,25 @@ class ExecutorHandle(Handle):
             raise TimeoutError(problem)
 
 
+def _raise_if_abandoned() -> None:
+    if Handle.is_abandoned:
+        raise TimeoutError("the launch is ending")
+
+
+def _may_save_position(args: Namespace, rollout_id: int) -> bool:
+    """A custom data source may write much, so it saves only for the checkpoints that are planned."""
+    if script_saves_after(args, rollout_id):
+        return True
+    return not (taken_path if has_stock_data_source(args) else recovery_save_problem)(args, rollout_id)
+
+
+def _delete_unused_position(args: Namespace, rollout_id: int) -> bool:
+    """Delete a dataset position unless it has a checkpoint, and return whether it is gone."""
+    if is_unused := not path_of(args.save, rollout_id).exists():
+        shutil.rmtree(compute_rollout_checkpoint_dir(args.save, rollout_id=rollout_id), ignore_errors=True)
+    return is_unused
+
+
 class RunCheckpointer(PeriodicCheckpointer):
     """Miles' own schedule of saves, and ours. This is the class of its --custom-checkpointer-path."""
 
@@ -129,43 +180,21 @@ class RunCheckpointer(PeriodicCheckpointer):
         super().__init__(args, **{name: getattr(context, name) for name in names})
         self._actor = _roles()[0]
         self._actor.run.has_begun = True
-        #: The rollouts whose position this launch has saved without being asked by the script.
-        self._positions: list[int] = []
-
-    def save_due(self, rollout_id: int) -> bool:
-        """Make train_async.py await the next rollout, which the position must include because it has drawn its prompts."""
-        return bool(self._actor.args.save)
 
     async def after_train(self, rollout_id: int) -> None:
         """Save what is due, and then obey a stop."""
         del batches[rollout_id]
-        if self._actor.args.save and not super().save_due(rollout_id):
-            await self._save_position(rollout_id)
+        args, positions = self._actor.args, ExecutorHandle.current.temporary_positions
+        positions -= {number for number in positions if number < rollout_id and _delete_unused_position(args, number)}
+        if self.save_due(rollout_id):
+            positions.discard(rollout_id)
+        elif args.save:
             for role in reversed(_roles()):
                 role._save_for_recovery(rollout_id)
         await super().after_train(rollout_id)
         listener.allow(ROLLOUT)
-        for pool in (servers, self._actor.pool) if rollout_id + 1 < self._actor.args.num_rollout else ():
+        for pool in (servers, self._actor.pool) if rollout_id + 1 < args.num_rollout else ():
             leave_failing_gpus(pool.failing.values())  # Miles would restart a cell or a server there without an end.
-
-    async def _save_position(self, rollout_id: int) -> None:
-        """Save the dataset position, which a stop in the next generation needs, and delete those that nothing needs."""
-        args, executor = self._actor.args, ExecutorHandle.current
-        if taken_path(args, rollout_id) or (
-            not has_stock_data_source(args) and recovery_save_problem(args, rollout_id)
-        ):
-            return
-        try:
-            await watched(executor.release(rollout_id), [])
-            await watched(executor.save(rollout_id), [])
-        except ray.exceptions.RayTaskError as error:
-            if not has_stock_data_source(args):  # Nothing would show that a checkpoint lacks its position.
-                raise
-            logger.warning("The dataset position of rollout %d was not saved: %s", rollout_id, first_line(error))
-        for earlier in [number for number in self._positions if not path_of(args.save, number).exists()]:
-            shutil.rmtree(compute_rollout_checkpoint_dir(args.save, rollout_id=earlier), ignore_errors=True)
-            self._positions.remove(earlier)
-        self._positions.append(rollout_id)
 
     async def close(self, succeeded: bool) -> None:
         """End the launch. Miles stops its trainer right after this."""

@@ -25,21 +25,29 @@ from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.evaluation import give_schedule
 from trainer_hooks.frameworks.miles_0_2 import hooks
+from trainer_hooks.frameworks.miles_0_2.debug_log import debug_log_of
 from trainer_hooks.frameworks.miles_0_2.features import select_features
 from trainer_hooks.frameworks.miles_0_2.options import read_with
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted
+from trainer_hooks.frameworks.settings import Settings
 
 #: The launcher's resize keeps these up to date, but Miles derives them itself.
 _DERIVED = ("world_size", "data_parallel_size")
 
 
 class Parsed(NamedTuple):
-    """Miles' frozen configuration, the flat options that it had before the launcher's decisions, and Miles' parser."""
+    """Miles' frozen configuration and its parser.
+
+    Attributes:
+        options: The flat options before the launcher's decisions.
+        given: The command line's options, before we or Miles have derived any others from them.
+    """
 
     config: Any
     options: Mapping[str, object]
+    given: Namespace
     parse: Callable[[], Any]
 
 
@@ -47,8 +55,10 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
     """Call Miles' parser with `changes` to the command line's options. Return all options as the trainer will see them."""
     ours = vars(add_launcher_arguments(ArgumentParser()).parse_args([]))
     adapters: dict[str, object] = {}
+    given = Namespace()
 
     def prepare(args: Namespace) -> None:
+        vars(given).update(vars(args))
         vars(args).update(changes)
         give_schedule(args)  # The launcher does that only around the first parse.
         select_features(args)
@@ -68,7 +78,8 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
     if args.train_backend == "megatron" and not adapters:  # Miles does this only when it starts a trainer.
         resolve_args_checkpoint_load(args, role="actor")
     args.critic_load = args.critic_load or args.load
-    return args, Parsed(config, dict(vars(args)), parse)
+    Settings(args).has_threaded_ranks = bool(given.use_fault_tolerance or args.indep_dp)
+    return args, Parsed(config, dict(vars(args)), given, parse)
 
 
 def final_config(args: Namespace, parsed: Parsed) -> Any:
@@ -90,6 +101,7 @@ def final_config(args: Namespace, parsed: Parsed) -> Any:
                 [f"the launcher cannot choose {flags}, because Miles overrides it; see --custom-config-path"]
             )
     updates = hooks.our_hooks(args, roles, config)
+    updates["save_debug_event_data"] = args.save_debug_event_data = debug_log_of(args, parsed.given)
     if args.lean_steps and Work.REFERENCE in omitted(needs_of(args)) and args.megatron_config is None:
         without_kl_loss = Namespace(**vars(args) | {"use_kl_loss": False})
         updates["zero_advantage_has_no_gradient"] = WorkerTargets.may_omit_zeros.get()(without_kl_loss)

@@ -115,8 +115,8 @@ def log_evaluation(rollout_id: int, given: Any, datasets: Mapping[str, Any], met
     return _call_script_hook(given, [rollout_id], [datasets, metrics])
 
 
-def take_report(_: object, rollout_id: int, is_evaluation: bool) -> tuple[dict[str, object], dict[str, float]]:
-    """Return what a hook has kept. The driver runs this in the executor. A rollout from a checkpoint has nothing."""
+def take_report(rollout_id: int, is_evaluation: bool) -> tuple[dict[str, object], dict[str, float]]:
+    """In the executor, return what a hook has kept. A rollout from a checkpoint has nothing."""
     return (eval_scores.take_scores(rollout_id), {}) if is_evaluation else _reports.pop(rollout_id, ({}, {}))
 
 

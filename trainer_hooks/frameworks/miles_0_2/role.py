@@ -13,18 +13,21 @@ import ray
 from miles.ray.specs.train import compute_trainer_pool_id
 from miles.utils.misc import split_evenly
 
+from trainer_hooks.cells.member_calls import last_result
 from trainer_hooks.cells.quorum import NoLiveCells, Step
-from trainer_hooks.cells.supervision.calls import Call, finished_calls, outcome
+from trainer_hooks.cells.supervision.calls import Call, outcome
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
 from trainer_hooks.cells.supervision.limits import Stopwatch
-from trainer_hooks.cells.supervision.save_watch import await_writes
+from trainer_hooks.cells.supervision.save_watch import SaveWatch
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.driver.scheduled_saves import ScheduledSaves
+from trainer_hooks.frameworks.miles_0_2.debug_log import SaverWithDebugLog
 from trainer_hooks.frameworks.miles_0_2.engines import servers
+from trainer_hooks.frameworks.miles_0_2.progress import progress_mark
 from trainer_hooks.frameworks.miles_0_2.workers import EXITED, POLL_S, Handle, Pool, ask_manager, checks, watched
 from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
 from trainer_hooks.frameworks.settings import roles
@@ -35,10 +38,14 @@ from trainer_hooks.stop.listener import listener
 ROLLOUT = "training of this rollout"
 #: The fields of the event `accepted` of each rollout that is generated and not yet trained.
 batches: dict[int, dict[str, object]] = {}
+#: How long the ranks of a replacement cell get to say whether they have been healed.
+_ANSWER_S = 0.5
 
 
 class Role(ScheduledSaves):
     """Has the methods of `TrainGroup` and `FrameworkCells` through which the shared code saves, reports and stops."""
+
+    saver_class = SaverWithDebugLog
 
     def __init__(self, args: Namespace, role: str, trainer_id: str) -> None:
         self.args, self.role = args, role
@@ -50,8 +57,7 @@ class Role(ScheduledSaves):
         self.trained: int | None = None
         self.next_rollout = 0
         self.is_within_rollout = False
-        self._pulses: dict[Any, ray.ObjectRef] = {}
-        self._counts: dict[Any, int | None] = {}
+        self._save_watch = SaveWatch(self, self.timeouts)
 
     def begin(self, first_rollout: int) -> None:
         """Join the run, once Miles' cells have loaded their checkpoint."""
@@ -76,15 +82,7 @@ class Role(ScheduledSaves):
     def check(self, error: BaseException | None = None) -> None:
         """Log the deaths and heals of Miles' cells. Raise NoLiveCells if none has the state."""
         self.pool.look(probes=error is not None, cause=_death_by(error) if error else EXITED)
-        for cell in [cell for cell in self.pool.cells.values() if cell.alive]:
-            for actor in cell.actors:
-                if actor not in self._pulses:
-                    self._pulses[actor] = actor.pulse.remote()
-                if finished_calls([self._pulses[actor]], 0.0):
-                    count = outcome(self._pulses.pop(actor))
-                    self._counts[actor] = count if isinstance(count, int) else None
-            if cell.state is State.EMPTY and all(self._counts.get(actor) is not None for actor in cell.actors):
-                self._note_heal(cell)
+        self._admit_healed_cells()
         if not self.live:
             raise self._loss()
 
@@ -92,17 +90,23 @@ class Role(ScheduledSaves):
         cause = self.pool.last_death
         return NoLiveCells(f"no {self.role} cell holds the run's state any more ({cause})", cause.diagnosis)
 
-    def _note_heal(self, cell: Cell) -> None:
-        self.pool.note("heal", cell, source=next((other.index for other in self.live), None), version=self.version)
-        self.pool.set_ready(cell)
+    def _admit_healed_cells(self) -> None:
+        for cell in [cell for cell in self.pool.cells.values() if cell.state is State.EMPTY]:
+            calls = [actor.has_state.remote() for actor in cell.actors]
+            _, unanswered = ray.wait(calls, num_returns=len(calls), timeout=_ANSWER_S)
+            if not unanswered and all(outcome(call) is True for call in calls):
+                source = next((other.index for other in self.live), None)
+                self.pool.note("heal", cell, source=source, version=self.version)
+                self.pool.set_ready(cell)
 
     async def call[T](self, call: Awaitable[T], limit_s: float) -> T:
         """Await a call to Miles' controller, and kill the cells if none makes progress for `limit_s` seconds."""
-        silent, counts = Stopwatch(POLL_S), dict(self._counts)
+        silent, last_mark = Stopwatch(POLL_S), progress_mark(self.role)
 
         def kill_if_hung() -> None:
-            if counts != self._counts:
-                counts.update(self._counts)
+            nonlocal last_mark
+            if (mark := progress_mark(self.role)) != last_mark:
+                last_mark = mark
                 silent.restart()
             elif (seconds := silent.read()) > limit_s:
                 for cell in self.live:
@@ -135,10 +139,7 @@ class Role(ScheduledSaves):
         if self.args.num_trainer_cells == 1:
             return set()
         self.pool.look()
-        for cell in [cell for cell in self.pool.cells.values() if cell.state is State.EMPTY]:
-            pulses = [outcome(call) for call in finished_calls([one.pulse.remote() for one in cell.actors], 0.5)]
-            if [type(count) for count in pulses] == [int] * len(cell.actors):
-                self._note_heal(cell)
+        self._admit_healed_cells()
         results, _ = self.by_cell(self.live, lambda _, actor: actor.trained_samples.remote(), self.timeouts.progress_s)
         return {of_ranks[0] for of_ranks in results.values()}
 
@@ -189,16 +190,27 @@ class Role(ScheduledSaves):
         directories: Sequence[str],
         *,
         prefer: Cell | None = None,
-        settle: object = None,  # Only our own cells wait for a save whose connection has broken.
+        settle: Call = last_result,
     ) -> tuple[Cell, list[Any]]:
         """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank)."""
-        for cell in sorted(self.live, key=lambda cell: cell is not prefer):
-            calls, limit_s = begin(cell), self.timeouts.save_stall_s
-            if not await_writes(calls, directories, lambda: self.timeouts.save_stall_s):
-                self.pool.kill(cell, DeathCause(DeathKind.STALLED_SAVE, f"it wrote nothing for {limit_s:.0f} s"))
-            elif (results := self._results(cell, calls, limit_s)) is not None:
-                return cell, results
-        raise self._loss()
+        try:
+            return self._save_watch.on_one(begin, directories, prefer, settle)
+        except NoLiveCells:
+            raise self._loss() from None
+
+    def irreplaceable(self) -> Sequence[Cell]:
+        return self.live if len(self.live) == 1 else ()
+
+    def work(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> dict[int, list[Any]]:
+        return self.by_cell(cells, call, timeout_s)[0]
+
+    def mark_dead(self, cell: Cell, cause: DeathCause) -> None:
+        self.pool.kill(cell, cause)
+
+    def died(self, cell: Cell) -> bool:
+        """Kill a cell whose connection has broken in a save, because no heartbeat would tell whether it comes back."""
+        self.pool.kill(cell, DeathCause(DeathKind.EXIT, "its connection has broken in a save"))
+        return True
 
     def offload(self) -> object:
         return self.by_cell(self.live, lambda _, actor: actor.sleep.remote(), self.timeouts.checkpoint_s)
