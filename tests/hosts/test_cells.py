@@ -278,6 +278,9 @@ def test_a_resume_keeps_the_updated_reference(
     dense: Path, tmp_path: Path, saved: int, size: int, more: tuple[str, ...]
 ) -> None:
     """The reference model becomes the actor after the second rollout. A third moves the actor away from it."""
+    from trainer_hooks.frameworks.checkpoints.resume import Start
+    from trainer_hooks.frameworks.options.reference_updates import choose_reference
+
     more += ("--use-kl-loss", "--kl-loss-coef", "1", "--kl-loss-type", "k2", "--ref-update-interval", "2")
     more += ("--ref-load", str(dense / ("iter_0000000" if IS_MILES else "hf")))
     options = dict(cells=1, size=size, rollouts=saved + 1)
@@ -290,6 +293,12 @@ def test_a_resume_keeps_the_updated_reference(
                 group.save_model(rollout, force_sync=True)
         (whole,) = group.cells.on_all(lambda a: a.weights.remote(), 60.0).values()
     assert len(list(tmp_path.glob("saved/iter_*/reference/*"))) == saved % 2
+
+    def resume(args):
+        args.start_rollout_id = saved
+        choose_reference(args, Start({"actor": args}))
+
+    options["prepare"] = resume
     with cells_of(dense, tmp_path / "resumed", *more, "--load", f"{tmp_path}/saved", **options) as (group,):
         group.async_train(saved, rollout_data(group, saved % ROLLOUTS))
         (resumed,) = group.cells.on_all(lambda a: a.weights.remote(), 60.0).values()

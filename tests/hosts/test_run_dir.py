@@ -1,6 +1,8 @@
 """One --run-dir carries an experiment of the framework's own script through its life."""
 
+import itertools
 import resource
+import shutil
 import signal
 import subprocess
 
@@ -137,8 +139,7 @@ def differing(first, second, rollout):
 @pytest.mark.slow
 @pytest.mark.parametrize("estimator", ["", PPO], ids=["grpo", "ppo"])
 def test_a_branch_equals_its_parent_and_nothing_goes_back_in_place(experiment, tmp_path, estimator):
-    keys = "--wandb-key first-secret --rm-url http://me:second-secret@127.0.0.1/score"
-    script = f"--lr-decay-style cosine --num-rollout 4 --save-interval 2 --save-hf {tmp_path}/hf/{{rollout_id}} {keys}"
+    script = f"--lr-decay-style cosine --num-rollout 4 --save-interval 2 --save-hf {tmp_path}/hf/{{rollout_id}}"
     if estimator and FRAMEWORK == "slime":  # The script names an initial critic.
         overrides = f"{{load: {tmp_path}/initial-critic}}"
         (tmp_path / "roles.yaml").write_text(f"megatron: [{{name: default, role: critic, overrides: {overrides}}}]")
@@ -154,8 +155,6 @@ def test_a_branch_equals_its_parent_and_nothing_goes_back_in_place(experiment, t
         assert differing(f"{parent.saves}{suffix}", f"{branch.saves}{suffix}", 3) == []
     exports = [sorted(path.parent.name for path in run.run.glob("hf/*/config.json")) for run in (parent, branch)]
     assert exports == [["1", "3"], ["3"]] and not (tmp_path / "hf").exists()
-    files = [*parent.run.glob("*.*"), *parent.run.glob("checkpoints*/iter_*/*.*")]  # Miles' own event files keep URLs.
-    assert len(files) > 8 and not [path for path in files if b"-secret" in path.read_bytes()]
 
 
 @pytest.mark.slow
@@ -171,8 +170,28 @@ def test_a_dry_run_prints_only_the_plan_and_harmful_changes_are_refused(experime
     assert "first-secret" not in run.log.read_text() and "consumed_train_samples" not in run.log.read_text()
     new = f"--run-dir {run.folder}/new"
     assert f"replace it by --from {run.run}" in refusal(run, f"--load {run.run} --ckpt-step 1", diff=new)
-    alone = f"--load {run.saves} --save {run.saves} --save-interval 1 --use-kl-loss --ref-update-interval 1"
-    assert "only trainer cells restore" in refusal(run, f"--ref-load {run.folder}", diff=alone)
+    assert "pass --lr-decay-iters 12" in refusal(run, smaller, diff=f"--load {run.saves}")
+
+
+@pytest.mark.slow
+@pytest.mark.only("slime", "miles-v0.2.1")
+def test_a_resume_keeps_the_checkpoints_rates_if_asked_and_its_updated_reference(experiment, tmp_path):
+    """The reference model becomes the actor after the second rollout, and the third moves the actor away from it."""
+    script = """--lr-decay-style cosine --min-lr 1e-4 --num-rollout 4 --save-interval 1 --no-low-memory-logprobs
+        --use-kl-loss --kl-loss-coef 1 --kl-loss-type k2 --ref-update-interval 2"""
+    parent, branch, alone, bare = (experiment(TRAIN_ONLY, PPO, script) for _ in range(4))
+    parent.launch("")
+    rates = "--lr 5e-3 --min-lr 2e-3 --use-checkpoint-opt_param-scheduler"
+    branch.launch(f"--from {parent.run}:2 {rates}")
+    with alone.launched(rates, diff=f"--load {parent.saves} --ckpt-step 1 --save {alone.saves}"):
+        pass
+    for run, suffix in itertools.product((branch, alone), ("", "_critic")):
+        assert differing(f"{parent.saves}{suffix}", f"{run.saves}{suffix}", 3) == []
+
+    shutil.rmtree(parent.saves / "iter_0000002/reference")
+    assert f"with --ref-load {parent.saves}" in refusal(bare, f"--from {parent.run}:2")
+    bare.launch(f"--from {parent.run}:2 --ref-load {parent.saves}")
+    assert bare.metrics("train/kl_loss")[3] < branch.metrics("train/kl_loss")[3]
 
 
 @pytest.mark.slow

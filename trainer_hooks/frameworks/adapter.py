@@ -125,6 +125,10 @@ class Adapter:
         """Make the framework give its critic this --load and --save. A later call replaces them."""
         raise NotImplementedError
 
+    def credential_filter(self, args: Namespace) -> str:
+        """Return the path of a function that keeps credentials out of the framework's own files, if the run needs one."""
+        return ""
+
     def asks_for_cells(self, words: Sequence[str]) -> bool:
         """Return whether a command line chooses a number of trainer cells through the framework's own options."""
         return False

@@ -14,6 +14,7 @@ from typing import Any
 
 from megatron_rollout.patches import Original, patched, wrapper_of
 from trainer_hooks.credentials import HIDDEN, cleaned, without_credentials
+from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import SETTINGS
 
@@ -89,6 +90,10 @@ def filter_workers(args: Namespace) -> None:
     paths = []
     if _has_wandb_files_in_run(args) and has_credentials(args):
         paths.append(f"{__name__}.filter_wandb_files")
+    # The frameworks keep W&B's key out of their own files. Miles also stores its environment, with a proxy's URL.
+    has_url = any(HIDDEN in cleaned(value) for value in os.environ.values() if "://" in value)
+    if (path := adapter().credential_filter(args)) and (has_url or has_credentials(args, ignored=["wandb_key"])):
+        paths.append(path)
     if not paths:
         return
     variables = {_FILTERS_VARIABLE: " ".join(paths)}

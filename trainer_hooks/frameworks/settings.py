@@ -95,6 +95,8 @@ class Settings:
     init_hooks: tuple[str, ...] = ()
     #: What the user has given for each role, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
+    #: From where the launch takes an updated reference model, as in `options/reference_updates.py`.
+    loaded_reference = ""
     #: Whether the driver chooses the interval of the recovery saves, as in `checkpoints/recovery_interval.py`.
     measures_recovery_interval = False
     #: The model's settings, as in `checkpoints/same_model.py`. A resume compares them with those in its checkpoint.

@@ -19,6 +19,7 @@ from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints import record
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.rank import hooks, moved_reference
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.targets import Target
 
 
@@ -90,7 +91,7 @@ def test_a_stage_with_other_layers_of_the_same_shapes_has_another_record_of_its_
 def test_an_updated_reference_model_of_another_layout_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(moved_reference, "weights_part", lambda chunks: (1, 2))
     args = SimpleNamespace(load=str(tmp_path), ref_update_interval=2)
-    assert moved_reference.saved_reference(args, 2, [], {}) == {}, "the framework alone has saved none"
+    Settings(args).loaded_reference = "reference"
     (tmp_path / "iter_0000002/reference").mkdir(parents=True)
     with pytest.raises(CheckpointDamaged, match="for another model parallelism"):
         moved_reference.saved_reference(args, 2, [], {})

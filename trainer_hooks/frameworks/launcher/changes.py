@@ -14,7 +14,7 @@ from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.credentials import without_credentials
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_same_directory, path_of
+from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.load_options import NAMES
 from trainer_hooks.frameworks.checkpoints.refusals import new_directories
@@ -22,7 +22,6 @@ from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.command_line import options_in
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
 
@@ -106,15 +105,3 @@ def check_finished(args: Namespace, start: Start, changes: list[str]) -> None:
                 "another experiment, or raise --num-rollout to go on."
             ]
         )
-
-
-def check_reference(start: Start) -> None:
-    """Raise ConfigError if a resume without cells would lose the updates that --ref-update-interval has made."""
-    actor = view(start.roles["actor"])
-    rollout, interval = loaded_rollout(start.roles["actor"]), actor.ref_update_interval
-    is_used = (actor.use_kl_loss or actor.kl_coef) and actor.num_rollout != 0 and not start.is_finished
-    reverts = is_same_directory(actor.load, actor.save) and not is_same_directory(actor.ref_load, actor.load)
-    if is_used and reverts and interval and rollout is not None and rollout + 1 >= interval:
-        problem = f"--ref-update-interval {interval} has updated the reference model, which only trainer cells restore"
-        remedy = f"Pass {RUN_DIR} NEW_DIR --from {actor.load}, or take the actor for it with --ref-load {actor.load}"
-        raise ConfigError([f"{problem}. {remedy}."])

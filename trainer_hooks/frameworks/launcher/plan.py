@@ -15,13 +15,14 @@ from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
-from trainer_hooks.frameworks.launcher.changes import changed_options, check_finished, check_reference
+from trainer_hooks.frameworks.launcher.changes import changed_options, check_finished
 from trainer_hooks.frameworks.launcher.next_rate import next_rate
 from trainer_hooks.frameworks.launcher.origin import check_origin
 from trainer_hooks.frameworks.launcher.run_dir import Command
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
 from trainer_hooks.frameworks.options.lean_steps import describe, describe_metrics, needs_of
+from trainer_hooks.frameworks.options.reference_updates import choose_reference
 from trainer_hooks.frameworks.options.rules import ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.samples.zero_advantages import SKIP
@@ -50,7 +51,8 @@ class Plan:
             check_finished(args, start, self._changes)
         elif not view(args).debug_rollout_only:
             next_rate(start)  # Only for its check: without cells, Megatron rejects most changes of the schedule.
-            check_reference(start)
+        if not view(args).debug_rollout_only:
+            choose_reference(args, start)
 
     def describe(self, args: Namespace) -> str:
         """Return the plan of a launch with these options, in at most 15 lines."""

@@ -130,6 +130,9 @@ class _WorkerAdapter(MilesAdapter):
 
         yield from converted(options, parameters)
 
+    def credential_filter(self, args: Namespace) -> str:
+        return f"{__package__}.env_reports.filter_reports" if args.save_debug_event_data else ""
+
     def starts_servers(self, args: Namespace) -> bool:
         return bool(args.starts_inference_engines)
 

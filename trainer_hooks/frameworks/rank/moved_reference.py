@@ -5,7 +5,6 @@ Right after an update, it equals the actor. Otherwise each part of it is saved i
 
 from __future__ import annotations
 
-import logging
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -20,21 +19,15 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.record import weights_part
 from trainer_hooks.frameworks.option_view import view
-
-logger = logging.getLogger(__name__)
+from trainer_hooks.frameworks.options.reference_updates import ACTOR, FOLDER, equals_actor
+from trainer_hooks.frameworks.settings import Settings
 
 type _Backups = Mapping[str, Mapping[str, Any]]
 
 
-def has_moved(args: Namespace, rollout: int | None) -> bool:
-    """Return whether the reference model has been updated by the end of `rollout`. A LoRA checkpoint holds it anyway."""
-    interval = view(args).ref_update_interval
-    return bool(interval) and rollout is not None and rollout + 1 >= interval and not view(args).lora_rank
-
-
 def save_reference(args: Namespace, rollout: int, chunks: Sequence[Module], backups: _Backups) -> None:
     """Write the moved reference model before the checkpoint of `rollout` is saved. Collective over the cell."""
-    if "ref" not in backups or _equals_actor(args, rollout):
+    if "ref" not in backups or equals_actor(args, rollout):
         return
     file = _file(view(args).save, rollout, chunks)
     names = [""] * dist.get_world_size()
@@ -46,25 +39,19 @@ def save_reference(args: Namespace, rollout: int, chunks: Sequence[Module], back
 
 
 def saved_reference(args: Namespace, rollout: int, chunks: Sequence[Module], backups: _Backups) -> Mapping[str, Any]:
-    """Return this rank's part of the reference model at the loaded checkpoint of `rollout`, or {} if it is unknown."""
-    if _equals_actor(args, rollout):
-        return backups["actor"]
-    if (file := _file(view(args).load, rollout, chunks)).exists():
-        return dict(torch.load(file, map_location="cpu", weights_only=True, mmap=True))
-    if file.parent.exists():
+    """Return this rank's part of the reference model at the loaded checkpoint, or {} if --ref-load holds that model."""
+    if (source := Settings(args).loaded_reference) != FOLDER:
+        return backups["actor"] if source == ACTOR else {}
+    if not (file := _file(load := view(args).load, rollout, chunks)).exists():
         raise CheckpointDamaged(
             f"{file.parent} holds the updated reference model for another model parallelism. Resume with the checkpoint's "
-            "until --ref-update-interval has updated it again, or delete that folder to return to --ref-load."
+            "until --ref-update-interval has updated it again. Or delete that folder, and take the actor for it with "
+            f"--ref-load {load}."
         )
-    logger.warning("The checkpoint holds no reference model, so that is the one in --ref-load until its next update.")
-    return {}
-
-
-def _equals_actor(args: Namespace, rollout: int) -> bool:
-    return bool((rollout + 1) % view(args).ref_update_interval == 0)
+    return dict(torch.load(file, map_location="cpu", weights_only=True, mmap=True))
 
 
 def _file(directory: str, rollout: int, chunks: Sequence[Module]) -> Path:
     """Return the file for this rank's part. Its name has the actor's checksum, so that no other save's is found."""
     part, checksum = weights_part(chunks)
-    return path_of(directory, rollout) / "reference" / f"{part}-{checksum}.pt"
+    return path_of(directory, rollout) / FOLDER / f"{part}-{checksum}.pt"

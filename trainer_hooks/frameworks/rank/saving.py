@@ -21,7 +21,9 @@ from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.rank.moved_reference import has_moved, save_reference, saved_reference
+from trainer_hooks.frameworks.options.reference_updates import has_moved
+from trainer_hooks.frameworks.rank.moved_reference import save_reference, saved_reference
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
 
 #: The options that make the frameworks do more in a save than write the checkpoint.
@@ -84,7 +86,7 @@ class SavingRank:
             try:
                 if not keep_checkpoint:
                     self._writes = rollout_id
-                    if self.role == "actor" and has_moved(self.args, rollout_id):
+                    if self.role == "actor" and has_moved(self._loaded_with(), rollout_id):
                         save_reference(self.args, rollout_id, self.model, self._backups())
                 with self._without(turned_off), _hide_overwrite_warning(for_recovery):
                     super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
@@ -105,7 +107,7 @@ class SavingRank:
             return
         args = self._loaded_with()
         rollout = loaded_rollout(args)
-        if rollout is not None and has_moved(args, rollout) and "ref" in self.weights_backuper.backup_tags:
+        if rollout is not None and Settings(args).loaded_reference and "ref" in self.weights_backuper.backup_tags:
             with self._onloaded("check"):
                 self._switch_model("actor")  # The framework has loaded the reference model last.
                 self._load_backup("ref", saved_reference(args, rollout, self.model, self._backups()))

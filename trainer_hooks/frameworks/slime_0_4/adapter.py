@@ -96,6 +96,10 @@ class SlimeAdapter(Adapter):
             self.targets.allocate_train_group.wrapper()(allocate_train_group)
         self._critic_directories = {"load": load, "save": save}
 
+    def credential_filter(self, args: Namespace) -> str:
+        has_journal = args.num_trainer_cells is None and self.targets.recovery_enabled.get()(args)
+        return f"{__package__}.recovery_journal.filter_journal" if has_journal else ""
+
     def convert_to_hf(self, options: Namespace, parameters: NamedTensors) -> NamedTensors:
         from trainer_hooks.frameworks.slime_0_4.export import converted
 
