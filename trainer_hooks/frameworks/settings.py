@@ -81,6 +81,8 @@ class Settings:
     branch: Mapping[str, tuple[str, int]] = {}
     #: A random ID of the driver. The driver's checkpoints hold `args`, and so carry this ID.
     checkpoint_identity = ""
+    #: Whether each rollout is checked for episodes that the framework would split over several steps.
+    checks_segments = False
     dashboard_samples_dir = ""
     #: The identities of the run's earlier drivers, by which `checkpoints/retention.py` knows its checkpoints.
     earlier_drivers: tuple[str, ...] = ()

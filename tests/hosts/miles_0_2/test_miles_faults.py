@@ -84,6 +84,40 @@ def test_the_speculation_of_a_server_group_is_checked(dense, tmp_path, more, ove
     assert refusal in result if refusal else result in ("miles", "sglang")
 
 
+def refusals_of_rollouts(job):
+    """Log four rollouts as Miles' executor does, and return each one's refusal and whether Miles would cut it by rows."""
+    config = parsed(job, "--custom-generate-function-path miles.rollout.generate_hub.single_turn.generate")
+    conversion, make_sample = (
+        framework_module("ray.rollout.train_data_conversion"),
+        framework_module("utils.types").Sample,
+    )
+    hook = config.custom_rollout_log_function_path
+    hook_options = framework_module("utils.args.custom_view").compute_custom_function_config(config, hook)
+    results, images = [], {"pixel_values": torch.ones(1)}
+    for episodes, inputs in (
+        ([*range(8), 7], None),
+        ([*range(8)], images),
+        ([*range(8), 7], images),
+        ([0, 1] * 4, None),
+    ):
+        samples = [make_sample(rollout_id=episode, reward=0.0, multimodal_train_inputs=inputs) for episode in episodes]
+        data = {"rollout_ids": episodes} | ({"multimodal_train_inputs": [inputs]} if inputs else {})
+        trainer = SimpleNamespace(supports_precomputed_schedule=True)
+        is_split = len(set(episodes)) < len(episodes) and not conversion.can_precompute_dp_schedule(
+            config, data, trainer
+        )
+        try:
+            framework_module("utils.function_registry").load_function(hook)(0, hook_options, samples, {}, 1.0)
+            results.append((is_split, False))
+        except ConfigError as error:
+            results.append((is_split, "#5705" in str(error)))
+    return results
+
+
+def test_a_rollout_is_refused_exactly_if_miles_would_split_its_episodes(dense):
+    assert alone(refusals_of_rollouts, dense) == [(False, False), (False, False), (True, True), (True, True)]
+
+
 def run_init_hook(config):
     """Call the init hook as Miles' train actor does."""
     trainer = framework_module("utils.args.trainer_utils").compute_trainer_config(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 import os
 import shlex
 import sys
@@ -21,8 +20,6 @@ from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.targets import Feature
-
-logger = logging.getLogger(__name__)
 
 
 class MilesAdapter(Adapter):
@@ -138,10 +135,6 @@ class _WorkerAdapter(MilesAdapter):
 
     def rollout_problems(self, args: Namespace) -> list[str]:
         problems = problems_with(args, lambda args: args.sglang.models)
-        if view(args).opd_topk_per_position and not self.has_own_router(args):  # Its router is not probed.
-            logger.warning(
-                "--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router"
-            )
         if token_of(args):
             problems.append("--rollout-http-token: Miles v0.2.1 cannot send it; use Miles v0.1.0 or leave it out")
         return problems

@@ -6,7 +6,7 @@ from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import Original, wrapper_of
-from trainer_hooks.frameworks.miles_0_2.batch_faults import MEDIA_ROWS
+from trainer_hooks.frameworks.miles_0_2.batch_faults import MEDIA_ROWS, SPLIT_EPISODES
 from trainer_hooks.frameworks.miles_0_2.routers import DROPPED_FIELDS
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
@@ -94,6 +94,7 @@ FAULTS = (
         correction=use_restoring_ranks,
     ),
     PADDED_BUCKETS,
+    SPLIT_EPISODES,
     MEDIA_ROWS,
     Fault(
         options="--lora-rank with --expert-model-parallel-size, without the bridge",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from argparse import Namespace
 from collections.abc import Iterable, Mapping
+from itertools import compress
 from typing import Any
 
 from miles.utils.args.custom_function import CustomFunctionConfig
@@ -14,12 +15,13 @@ from miles.utils.env_report.redaction import redact_config_values
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.driver.sample_statistics import finite_means
+from trainer_hooks.frameworks.miles_0_2.batch_faults import refuse_split_episodes
 from trainer_hooks.frameworks.rollouts import eval_scores
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, load_function
 
-#: Miles' option for each function of this module. Only a run with an event log has the last two.
+#: Miles' option for each function of this module.
 HOOKS = {
     "custom_megatron_init_path": "start_rank",
     "custom_rollout_log_function_path": "log_rollout",
@@ -59,8 +61,9 @@ def plain(args: Namespace) -> dict[str, Any]:
 def our_hooks(args: Namespace, roles: Mapping[str, Namespace], config: Any) -> dict[str, object]:
     """Return the fields of Miles' configuration that make it call the functions that this launch needs."""
     has_log = args.num_trainer_cells is not None and not args.debug_rollout_only
-    names = list(HOOKS)[: 3 if has_log else int(bool(Settings(args).init_hooks) and args.train_backend == "megatron")]
-    if names and any(names[0] in trainer.overrides for trainer in config.raw_megatron.trainers):
+    starts_ranks = has_log or (bool(Settings(args).init_hooks) and args.train_backend == "megatron")
+    names = list(compress(HOOKS, (starts_ranks, has_log or Settings(args).checks_segments, has_log)))
+    if starts_ranks and any(names[0] in trainer.overrides for trainer in config.raw_megatron.trainers):
         raise ConfigError([f"--megatron-config replaces the plugin's {names[0]}; give yours on the command line"])
     options = {role: plain(role_args) for role, role_args in roles.items()}
     hooks: dict[str, object] = {}
@@ -97,8 +100,17 @@ def start_rank(given: Any) -> None:
 
 
 def log_rollout(rollout_id: int, given: Any, samples: list[Any], metrics: object, seconds: float) -> bool:
-    """Store some samples for the dashboard, and keep the rollout's statistics for the event log."""
+    """Check a rollout's episodes, and report it in a run with an event log."""
     args = _options(given)
+    if Settings(args).checks_segments:
+        refuse_split_episodes(args, samples)
+    if args.num_trainer_cells is not None:
+        _report_rollout(args, rollout_id, samples, seconds)
+    return _call_script_hook(given, [rollout_id], [samples, metrics, seconds])
+
+
+def _report_rollout(args: Namespace, rollout_id: int, samples: list[Any], seconds: float) -> None:
+    """Store some samples for the dashboard, and keep the rollout's statistics for the event log."""
     record_episodes(args, rollout_id, samples)
     rewards = [sample.reward and sample.get_reward_value(args) for sample in samples]
     columns = {"reward": rewards, "response_length": [sample.response_length for sample in samples]}
@@ -106,7 +118,6 @@ def log_rollout(rollout_id: int, given: Any, samples: list[Any], metrics: object
         GenerationTimer(args, rollout_id).ended(samples) | {"seconds": seconds},
         finite_means(columns),
     )
-    return _call_script_hook(given, [rollout_id], [samples, metrics, seconds])
 
 
 def log_evaluation(rollout_id: int, given: Any, datasets: Mapping[str, Any], metrics: object) -> bool:
