@@ -1,6 +1,6 @@
 """Miles' log of debug events, --save-debug-event-data, which Miles turns on in every run that has a --save.
 
-Every process writes its environment there again each hour, credentials included, and a failed write ends that process.
+Every process writes its environment there again each hour, and a failed write ends that process.
 Miles copies the whole log into each dataset position, and restores that copy in a resume.
 """
 
