@@ -207,10 +207,8 @@ def test_a_full_disk_costs_recovery_saves_and_never_the_last_checkpoint(experime
                 size = sum(file.stat().st_size for file in run.saves.glob("iter_0000000/*"))
                 used = sum(file.stat().st_blocks * 512 for file in run.run.rglob("*"))
                 subprocess.run(["mount", "-o", f"remount,size={used + size // 2}", run.run], check=True)
-            # In Miles v0.2.1, already the dataset position does not fit, because it includes Miles' own event logs.
-            run.until(lambda: IS_MILES_0_2 or len(run.events("checkpoint_failed")) == 2)
+            run.until(lambda: len(run.events("checkpoint_failed")) == 2)
             wait_for_last()
-            assert not IS_MILES_0_2 or "The recovery checkpoint of rollout 1 is skipped" in run.log.read_text()
             assert tracked(run.saves) == 0 and [path.name for path in run.saves.glob("iter_*")] == ["iter_0000000"]
             assert not run.events("cell_dead", "launch_ended")
         assert list(finish_times(run.saves)) == [0] and "--recovery-save-interval 0" in run.log.read_text()
