@@ -166,13 +166,14 @@ def test_a_checkpoint_without_weights_is_not_exported_and_resumes_from_its_maste
     assert export([f"{harmed.saves}:1", str(harmed.folder / "out")]) == REFUSED
     assert "does not hold a trained model" in capsys.readouterr().err and not (harmed.folder / "out").exists()
 
-    (branch := make(TRAIN_ONLY, PPO)).launch(f"--from {harmed.saves}:1")
+    # This is the changelog's command.
+    (branch := make(TRAIN_ONLY, PPO)).launch(f"--from {harmed.saves}:1 --num-rollout 3 --lr 0 --min-lr 0")
     assert "taken from its optimizer's master weights" in branch.log.read_text()
-    check_checkpoint(branch.saves, undisturbed(PPO), 3)
+    assert export([str(branch.run), str(harmed.folder / "out")]) == 0
+    check_export(harmed.folder / "out", undisturbed(PPO), 1)
 
-    (evaluation := make(TRAIN_ONLY, PPO)).launch(f"--from {harmed.saves} --num-rollout 0 --save-hf {harmed.folder}/hf")
-    check_export(harmed.folder / "hf", undisturbed(PPO), 3)
-    assert not evaluation.events("committed")
+    (branch := make(TRAIN_ONLY, PPO)).launch(f"--from {harmed.saves}:1")
+    check_checkpoint(branch.saves, undisturbed(PPO), 3)
 
 
 def lose_weights_in_last_rollout(args):

@@ -68,7 +68,8 @@ def _recover_if_undefined(config: Any, model: Sequence[Any], optimizer: Any) -> 
         return check_model(model)
     except UndefinedWeights as error:
         problem = f"--load {config.backend.load} has no weights ({error})"
-    damage = CheckpointDamaged(f"{problem}, and its optimizer has no master weights; load an earlier checkpoint")
+    remedy = "load an earlier checkpoint, or resume training with this one's optimizer, if that has master weights"
+    damage = CheckpointDamaged(f"{problem}, and no master weights were loaded to replace them; {remedy}")
     can_recover = [False] * dist.get_world_size()
     dist.all_gather_object(can_recover, optimizer is not None and _has_separate_masters(config.backend, model))
     if not all(can_recover):
