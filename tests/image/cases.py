@@ -92,6 +92,13 @@ CASES = (
         releases=("slime", *_NEWER_MILES),
         stopped=True,
     ),
+    Case(
+        "stopped-rematerialized",
+        servers=f"{_OURS} --colocate --rematerialize-param-from-master-weight",
+        cells=1,
+        releases=_NEWER_MILES,
+        stopped=True,
+    ),
     Case("stopped-separate", servers=_OURS, cells=1, server_gpus=1, releases=_NEWER_MILES, stopped=True),
     Case(
         "stopped-low-memory-logprobs",

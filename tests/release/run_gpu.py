@@ -147,7 +147,8 @@ _REAL_IMAGE = (
     # A colocated run with --run-dir is stopped, saves from its offloaded trainer, and resumes with a recovery save.
     _image_tests("stopped"),
     # In Miles v0.2.1, every case is such a stop. --run-dir leaves low-memory logprobs off in Miles until their case has
-    # passed here.
+    # passed here. The cases with a critic and with rematerialization wake the actor with the real memory saver, and a
+    # save fails if its weights are undefined. Several GPUs would also test the train actors without threads.
     Step("miles-image", f"env ROLLOUT_PYTHON={{python}} {{miles}} {_IMAGE_TESTS}", 1800, ""),
     # Low-memory logprobs serve score centering, with our servers' top logprobs.
     _image_tests("score-centering"),
