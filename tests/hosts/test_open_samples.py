@@ -245,7 +245,7 @@ def test_samples_that_could_not_be_saved_are_drawn_again(start, monkeypatch, war
         ("--reward-key score", "reward", {"score": float("nan")}),
         ("", "rollout_log_probs", [float("nan")]),
     ],
-    ids=repr,
+    ids=["float", "numpy", "tensor", "dict", "logprob"],
 )
 def test_open_samples_are_drawn_again_if_one_has_a_number_that_is_not_finite(start, warnings, more, field, value):
     """Otherwise every resume would fail on the same sample."""
