@@ -72,6 +72,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if item not in others]
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if "forked" in sys.modules and not session.config.option.collectonly:
+        sys.modules["forked"].serve_forks_of_this_process()
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport() -> Generator[None, Any, None]:
     """Report a skipped test as failed."""

@@ -15,12 +15,13 @@ import torch
 from cells import Engine, Manager, Run, cells_of, rollout_data, train_in_cells
 from worlds import IS_MILES, Harness, Weights, call, distance, train, weights
 
-from tests.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
-
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+from tests.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS, make_job
+from trainer_hooks.events.log import read_events
 
 slime = pytest.mark.only("slime")
 
+TOLERANCE = 1e-6 if IS_MILES else 1e-5
+INITIAL = "iter_0000000" if IS_MILES else "hf"
 WHITENED = ("--normalize-advantages", "--use-dynamic-batch-size", "--max-tokens-per-gpu", "128")
 PER_TOKEN = ("--calculate-per-token-loss",)
 # Adam divides by |gradient| + epsilon. With 1e-8, rounding alone can flip the first steps of tiny gradients.
@@ -59,31 +60,30 @@ def check(run: Run, cells: int, *, dead: int = 0) -> None:
     [
         ((), 2, 1),
         pytest.param(WHITENED, 2, 1, marks=slime),
-        pytest.param(PER_TOKEN, 2, 1, marks=slime),
         pytest.param(THREE, 3, 1, marks=slime),
         pytest.param((*THREE, "--micro-batch-size", "2"), 3, 1, marks=slime),  # The cells get 3, 3 and 2 samples.
-        pytest.param((), 2, 2, marks=slime),
+        (PER_TOKEN, 2, 2),
     ],
 )
 def test_cells_match_a_single_rank(dense: Path, tmp_path: Path, more: tuple[str, ...], cells: int, size: int) -> None:
     # More rollouts would amplify rounding.
     run = train_in_cells(dense, tmp_path, *more, cells=cells, size=size, rollouts=1)
     check(run, cells)
-    assert off(run, dense, more, 1) < 1e-5
+    assert off(run, dense, more, 1) < TOLERANCE
 
 
 @pytest.mark.parametrize(
     ("moment", "more"),
     [
-        ("before_vote", ()),
-        pytest.param("before_reduce", WHITENED, marks=slime),
+        pytest.param("before_vote", (), marks=slime),
+        ("before_reduce", WHITENED),
         pytest.param("after_step", (), marks=slime),  # One step of the rollout is committed, and the rest are not.
     ],
 )
 def test_a_cell_dies_and_comes_back(dense: Path, tmp_path: Path, moment: str, more: tuple[str, ...]) -> None:
     run = train_in_cells(dense, tmp_path, *more, faults=[f"{moment}:SIGKILL:trainer:1@1"])
     check(run, 2, dead=1)
-    assert off(run, dense, more) < 1e-5
+    assert off(run, dense, more) < TOLERANCE
 
 
 @slime
@@ -97,14 +97,13 @@ def test_a_cell_dies_and_comes_back(dense: Path, tmp_path: Path, moment: str, mo
 def test_cells_are_offloaded(dense: Path, tmp_path: Path, moment: str, wait: bool) -> None:
     run = train_in_cells(dense, tmp_path, "--offload-train", faults=[f"{moment}:SIGKILL:trainer:1@1"], wait=wait)
     check(run, 2, dead=1)
-    assert off(run, dense, ()) < 1e-5
+    assert off(run, dense, ()) < TOLERANCE
 
 
-@slime
 def test_heals_of_offloaded_cells_in_bfloat16_change_no_bit(dense: Path, tmp_path: Path, monkeypatch) -> None:
     """The actor heals between two rollouts, and the critic in the middle of one."""
     monkeypatch.setenv("TESTBED_BFLOAT16", "1")
-    more = "--advantage-estimator", "ppo", "--use-kl-loss", "--kl-loss-coef", "0.1", "--ref-load", f"{dense}/hf"
+    more = "--advantage-estimator", "ppo", "--use-kl-loss", "--kl-loss-coef", "0.1", "--ref-load", f"{dense}/{INITIAL}"
     faults = ["before_vote:SIGKILL:trainer:0@1", "after_step:SIGKILL:critic:1@1"]
     healed = train_in_cells(dense, tmp_path / "healed", *more, faults=faults, wait=True)
     check(healed, 2, dead=2)
@@ -112,7 +111,6 @@ def test_heals_of_offloaded_cells_in_bfloat16_change_no_bit(dense: Path, tmp_pat
     assert [distance(undisturbed.weights[0], cell) for cell in healed.weights] == [0, 0]
 
 
-@slime
 def test_a_cell_is_suspended_and_resumed_over_http(dense: Path, tmp_path: Path) -> None:
     with cells_of(dense, tmp_path, rollouts=2) as (group,):
         group.args.control_port = 0
@@ -134,7 +132,7 @@ def test_a_cell_is_suspended_and_resumed_over_http(dense: Path, tmp_path: Path) 
         assert train(1) == ["ready", "ready"]
         found = group.cells.on_all(lambda a: a.weights.remote(), 60.0)
     assert not (tmp_path / "control.json").exists()
-    assert max(distance(one_rank(dense, (), 2)[1], weights) for (weights,) in found.values()) < 1e-5
+    assert max(distance(one_rank(dense, (), 2)[1], weights) for (weights,) in found.values()) < TOLERANCE
 
 
 @slime
@@ -180,8 +178,7 @@ def test_a_critic_in_cells(dense: Path, tmp_path: Path, faults: list[str], more:
     more = ("--advantage-estimator", "ppo", *more)
     run = train_in_cells(dense, tmp_path, *more, faults=faults)
     check(run, 2, dead=len(faults))
-    # Miles alone relies on the memory saver's own copy of offloaded weights, which the harness lacks.
-    assert off(run, dense, (*more, "--no-offload-train") if IS_MILES else more) < 1e-5
+    assert off(run, dense, more) < TOLERANCE
 
 
 REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_var_kl")
@@ -205,7 +202,7 @@ def test_framework_options_work_through_a_cell_failure(
         more = (*more, "--ref-load", str(dense / "hf" if "--reset-optimizer-states" in more else reference))
     run = train_in_cells(dense, tmp_path, *more, size=size, faults=["after_step:SIGKILL:trainer:1@1"])
     check(run, 2, dead=1)
-    assert off(run, dense, tuple(word for word in more if word != "--overlap-grad-reduce")) < 1e-5
+    assert off(run, dense, tuple(word for word in more if word != "--overlap-grad-reduce")) < TOLERANCE
 
 
 @slime
@@ -219,10 +216,9 @@ def test_framework_options_work_through_a_cell_failure(
 def test_steps_of_fewer_samples_than_ranks(dense: Path, tmp_path: Path, more: tuple[str, ...], size: int) -> None:
     run = train_in_cells(dense, tmp_path, *more, size=size, rollouts=1)
     check(run, 2)
-    assert off(run, dense, more, 1) < 1e-5
+    assert off(run, dense, more, 1) < TOLERANCE
 
 
-@slime
 def test_each_step_is_logged_to_the_trackers_once(dense: Path, tmp_path: Path) -> None:
     with Harness(dense, "--log-passrate") as host:
         train(host, 1, 2)
@@ -231,12 +227,39 @@ def test_each_step_is_logged_to_the_trackers_once(dense: Path, tmp_path: Path) -
     logged, nothing = run.metrics
     health = [metrics for metrics in logged if "perf/goodput" in metrics]
     assert {(metrics["perf/goodput"], metrics["perf/live_trainer_cells"]) for metrics in health} == {(1.0, 2)}
-    logged = [metrics for metrics in logged if "perf/goodput" not in metrics]
     assert nothing == []
+    check_metrics(logged, expected)
+
+
+def check_metrics(logged: list[dict], expected: list[dict]) -> None:
+    logged = [metrics for metrics in logged if "perf/goodput" not in metrics]
     assert [metrics.keys() for metrics in logged] == [metrics.keys() for metrics in expected]
     for metrics, right in zip(logged, expected, strict=True):
         compared = {name: value for name, value in right.items() if not name.startswith("perf/")}
         assert {name: metrics[name] for name in compared} == pytest.approx(compared, rel=1e-4, abs=1e-6)
+
+
+@pytest.mark.only("miles")
+def test_cells_omit_the_samples_that_miles_omits_on_as_many_ranks(tmp_path: Path) -> None:
+    """Three of the four groups have equal rewards, and one further sample is masked."""
+    job = make_job(tmp_path / "job", rollouts=1)
+    saved = torch.load(job / "0.pt", weights_only=False)
+    for sample in saved["samples"][ANSWERS:]:
+        sample["reward"] = 1.0
+    saved["samples"][0]["loss_mask"] = [0] * saved["samples"][0]["response_length"]
+    torch.save(saved, job / "0.pt")
+    more = "--use-dynamic-batch-size", "--max-tokens-per-gpu", "128"
+    with Harness(job, *more) as host:
+        start, end = train(host, 2, 1)
+        trained = {row for shard in host.batch(0, dp_size=2) for row in shard.payload["partition"]}
+        ((expected, _),) = call(host.worlds, "metrics")
+    run = train_in_cells(job, tmp_path, *more, rollouts=1)
+    check(run, 2)
+    committed = [event for event in read_events(tmp_path / "events.jsonl") if event.kind == "committed"]
+    assert len(trained) == 6
+    assert {name for event in committed for name in event["samples"]} == {f"0.{row}" for row in trained}
+    assert max(distance(end, found) for found in run.weights) < TOLERANCE < distance(start, end)
+    check_metrics(run.metrics[0], expected)
 
 
 @slime
@@ -270,7 +293,7 @@ def test_cells_with_dp_resume_with_their_optimizer_state(dense: Path, tmp_path: 
     resumed = ("--load", f"{tmp_path}/saved", "--override-opt-param-scheduler")  # The first run had fewer rollouts.
     run = train_in_cells(dense, tmp_path / "second", *resumed, size=2, start_rollout_id=2)
     check(run, 2)
-    assert off(run, dense, ()) < 1e-5
+    assert off(run, dense, ()) < TOLERANCE
 
 
 @pytest.mark.parametrize(("saved", "size", "more"), [(3, 2, ()), pytest.param(2, 1, ("--offload-train",), marks=slime)])
@@ -282,7 +305,7 @@ def test_a_resume_keeps_the_updated_reference(
     from trainer_hooks.frameworks.options.reference_updates import choose_reference
 
     more += ("--use-kl-loss", "--kl-loss-coef", "1", "--kl-loss-type", "k2", "--ref-update-interval", "2")
-    more += ("--ref-load", str(dense / ("iter_0000000" if IS_MILES else "hf")))
+    more += ("--ref-load", str(dense / INITIAL))
     options = dict(cells=1, size=size, rollouts=saved + 1)
     with cells_of(
         dense, tmp_path / "whole", *more, "--save", f"{tmp_path}/saved", "--save-interval", "1", **options
@@ -329,11 +352,10 @@ def test_every_hook_is_needed(dense: Path, tmp_path: Path, hook: str, more: tupl
     assert off(run, dense, more) > 1e-3
 
 
-@slime
 @pytest.mark.parametrize(
     ("more", "cells", "size", "faults"),
     [
-        (BIASES, 2, 1, ["before_vote:SIGKILL:trainer:1@1"]),
+        pytest.param(BIASES, 2, 1, ["before_vote:SIGKILL:trainer:1@1"], marks=slime),
         (AUXILIARY, 3, 1, []),
         (("--use-routing-replay",), 2, 1, ["after_step:SIGKILL:trainer:1@1"]),
         ((*BIASES, "--expert-model-parallel-size", "2"), 2, 2, ["before_vote:SIGKILL:trainer:0@1"]),
@@ -344,7 +366,7 @@ def test_moe_experts_train_in_cells(
 ) -> None:
     run = train_in_cells(experts, tmp_path, *more, cells=cells, size=size, faults=faults)
     check(run, cells, dead=len(faults))
-    assert off(run, experts, more) < 1e-5
+    assert off(run, experts, more) < TOLERANCE
 
 
 @slime
@@ -359,4 +381,4 @@ def test_router_biases_diverge_without_their_hook(experts: Path, tmp_path: Path)
     run = train_in_cells(experts, tmp_path, *BIASES, without="bias")
     events = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
     assert {event["cause"] for event in events if event["kind"] == "cell_dead"} == {"diverged"}
-    assert off(run, experts, BIASES) < 1e-5
+    assert off(run, experts, BIASES) < TOLERANCE

@@ -145,7 +145,7 @@ def in_cells(job, output, more, *, rollouts=range(ROLLOUTS), **options):
             group.cells.gather(wait=True)
         if group.args.save:
             group.save_model(rollouts[-1], force_sync=True)
-        result = result_of(group._all("weights_and_rollouts"))
+        result = result_of(group.call_all("weights_and_rollouts"))
     report = audit(read_events(output / "events.jsonl"))
     assert len(report.problems) == (rollouts.stop < ROLLOUTS) == (not report.finished), report.problems
     return result, report.counts

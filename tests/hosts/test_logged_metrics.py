@@ -77,7 +77,7 @@ def in_cells(job, output, options, **layout):
         group.build_micro_batches = build_and_count
         for rollout in range(ROLLOUTS):
             group.async_train(rollout, rollout_data(group, rollout))
-            metrics.append(merged(group._all("metrics")))
+            metrics.append(merged(group.call_all("metrics")))
     return metrics, sum(padding)
 
 

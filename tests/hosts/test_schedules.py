@@ -52,7 +52,7 @@ def cells_without_actors(args, config):
 
     cells = Cells.__new__(Cells)
     cells.args = completed(args)
-    cells._config = config
+    cells.parallel_sizes = config
     return cells
 
 
@@ -218,7 +218,7 @@ def framework_cells(args, config):
     module = importlib.import_module(f"trainer_hooks.frameworks.{'miles_0_1' if IS_MILES else 'slime_0_4'}.cells")
     kind = module.MilesCells if IS_MILES else module.SlimeCells
     cells = kind.__new__(kind)
-    cells.args, cells._config = completed(args), config
+    cells.args, cells.parallel_sizes = completed(args), config
     return cells
 
 

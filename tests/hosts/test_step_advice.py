@@ -48,7 +48,7 @@ def train(job, output, more):
     with cells_of(job, output, *options, cells=1, rollouts=4, actor=OnFakeGpu) as (group,):
         for rollout in range(4):
             group.async_train(rollout, rollout_data(group, rollout % 3))
-        return [group._all(name)[0] for name in ("weights", "most_kept", "gpu_memory")]
+        return [group.call_all(name)[0] for name in ("weights", "most_kept", "gpu_memory")]
 
 
 @pytest.mark.parametrize(("job", "more"), [("dense", ""), ("experts", "--use-routing-replay")])

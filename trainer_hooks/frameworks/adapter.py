@@ -36,9 +36,8 @@ class Adapter:
     targets: type[Targets]
     #: The features that this adapter does not have, each with the reason.
     refusals: Mapping[Feature, str] = {}
-    #: The features that the framework has itself, and that the adapter only turns on. The shared rules of such a feature,
-    #: its hooks and its gate for unread code do not apply.
-    native_features: tuple[Feature, ...] = ()
+    #: Whether --low-memory-logprobs only turns on the framework's kernel, so that our rules and hooks do not apply.
+    has_fused_logprobs = False
 
     #: The options of `option_view.Options` and of the shared rules that this release lacks, each with the value that its
     #: behavior implies.
@@ -61,6 +60,8 @@ class Adapter:
     position_file = "rollout/global_dataset_state_dict_{}.pt"
     #: Whether the framework itself omits the samples whose advantage is zero.
     omits_zero_advantages = False
+    #: Whether the script also saves the actor in the steps in which only the critic trains.
+    saves_idle_actor = False
     #: Whether the critic's optimizer has options of its own, which the actor's checkpoint records.
     has_critic_options = False
     #: Why --run-dir does not turn on --low-memory-logprobs, or "".

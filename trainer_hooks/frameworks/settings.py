@@ -39,8 +39,13 @@ def roles(args: object) -> tuple[str, ...]:
     return ("actor", "critic") if view(args).use_critic else ("actor",)
 
 
-def roles_in(args: object, rollout: int) -> tuple[str, ...]:
-    """Return the roles that train a rollout, and so save its checkpoint."""
+def saving_roles(args: object, rollout: int) -> tuple[str, ...]:
+    """Return the roles that a rollout's checkpoint needs."""
+    return roles(args) if adapter().saves_idle_actor else training_roles(args, rollout)
+
+
+def training_roles(args: object, rollout: int) -> tuple[str, ...]:
+    """Return the roles that train a rollout."""
     is_critic_only = view(args).use_critic and rollout < view(args).num_critic_only_steps
     return ("critic",) if is_critic_only else roles(args)
 
@@ -89,6 +94,8 @@ class Settings:
     gpus_to_grow = 0
     #: Whether the driver has drawn --rollout-http-token, so that it differs from launch to launch.
     has_drawn_token = False
+    #: Whether the framework's own trainer takes the steps, and the driver only follows it, in place of our cells.
+    has_native_trainer = False
     #: Whether the script's own options, or several of the framework's own cells, need threaded train actors.
     has_threaded_ranks = False
     #: Whether --num-rollout was given besides --num-epoch, which the frameworks then ignore.

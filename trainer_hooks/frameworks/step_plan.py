@@ -22,10 +22,15 @@ ONE_RANK = {"dp_size": 1, "cp_size": 1, "vpp_size": 1, "microbatch_group_size_pe
 
 
 class StepPlan(NamedTuple):
-    """The sorted rows of each step, and the global batch size by which its loss is divided."""
+    """The sorted rows of each step, and the global batch size by which its loss is divided.
+
+    Attributes:
+        omitted: The rows of each step that the framework itself leaves out because they have no gradient, if it does.
+    """
 
     rows: list[list[int]]
     sizes: list[int]
+    omitted: Sequence[Sequence[int]] = ()
 
 
 def plan_of(args: Namespace, stored: Batch) -> StepPlan:

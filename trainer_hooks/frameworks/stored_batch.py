@@ -92,7 +92,8 @@ def store_batch(
     args: object = None,
     *,
     plan: Callable[[], StepPlan | None] = lambda: None,
-    trained_lengths: Callable[[], list[int]] | None = None,
+    lengths: list[int] | None = None,
+    entries: Mapping[str, object] = {},
 ) -> Batch:
     """Put each sample into the object store. The samples live as long as this process and any reference to them.
 
@@ -102,18 +103,19 @@ def store_batch(
             `put` on each in order.
         args: The run's options. They decide whether the result has `MASK_SUMS`, and which columns `BAD_NUMBERS` covers.
         plan: Returns the framework's optimizer steps on `batch`.
-        trained_lengths: Returns the length of each sample in the trainer, if that can differ from its number of tokens.
+        lengths: The length of each sample in the trainer, if that can differ from its number of tokens.
+        entries: What every rank gets besides the columns.
 
     Returns:
         A small batch for the driver, in which each row of "tokens" is a range of its length in the trainer.
     """
     if STORED in batch:
         return batch
-    lengths = trained_lengths() if trained_lengths else [len(tokens) for tokens in batch["tokens"]]
+    lengths = lengths or [len(tokens) for tokens in batch["tokens"]]
     padded, filler = with_filler(batch, lengths)
     padded["total_lengths"] = [len(tokens) for tokens in padded["tokens"]]
     samples: list[ObjectRef] = []
-    batch_wide: Batch = {}
+    batch_wide: Batch = dict(entries)
 
     def put(shard: Batch) -> None:
         sample = {}

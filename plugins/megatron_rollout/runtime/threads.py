@@ -43,7 +43,7 @@ class Background:
         def run() -> None:
             try:
                 outcome.set_result(work())
-            except Exception as error:
+            except BaseException as error:
                 outcome.set_exception(error)
             self._on_done()
 

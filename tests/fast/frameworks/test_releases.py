@@ -104,7 +104,7 @@ def test_an_adapter_needs_rows_for_each_option_that_it_does_not_refuse(release):
     assert {feature for feature in Feature if feature.startswith("--")} <= {
         *covered,
         *chosen.refusals,
-        *chosen.native_features,
+        *([Feature.LOW_MEMORY] if chosen.has_fused_logprobs else []),
     }
     assert all(
         row.module.startswith((chosen.package + ".", type(chosen).__module__.removesuffix("adapter")))

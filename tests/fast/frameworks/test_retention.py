@@ -125,7 +125,7 @@ def test_no_order_of_deaths_loses_the_last_common_checkpoint(tmp_path, seed):
 
 
 def test_those_orders_catch_a_critic_that_prunes_without_the_actor(tmp_path, monkeypatch):
-    monkeypatch.setattr(role_saver, "roles_in", lambda args, rollout: ("critic",))
+    monkeypatch.setattr(role_saver, "saving_roles", lambda args, rollout: ("critic",))
     assert any(first_gap(tmp_path / str(seed), seed) is not None for seed in range(8))
 
 

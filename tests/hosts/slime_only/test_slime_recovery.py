@@ -104,6 +104,6 @@ def test_a_heal_before_the_first_step_transfers_the_policy_and_not_the_reference
                 group.cells.mark_dead(group.cells.cells[1], DeathCause(DeathKind.EXIT))
                 group.cells.gather(wait=True)
             train(group, 0)
-            return group._all("weights")
+            return group.call_all("weights")
 
     assert list(map(distance, weights_after_a_rollout(False), weights_after_a_rollout(True))) == [0, 0]

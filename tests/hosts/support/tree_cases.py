@@ -90,7 +90,7 @@ def in_harness(job, theirs, ours):
         for rollout in range(ROLLOUTS):
             group.async_train(rollout, rollout_data(group, rollout))
             group.cells.gather(wait=True)
-        weights = group._all("weights")
+        weights = group.call_all("weights")
     assert (problems := audit(read_events(output / "events.jsonl")).problems) == [], problems
     return weights
 

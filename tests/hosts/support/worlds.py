@@ -34,6 +34,8 @@ from tests.chaos.testbed.job import ROLLOUTS, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 IS_MILES = FRAMEWORK == "miles"
+if IS_MILES:
+    import miles_roles
 TIMEOUT_S = 120.0
 Weights = dict[str, torch.Tensor]
 # Computes one answer for all ranks from their questions, by (world, rank), and the ranks that died since the last
@@ -67,10 +69,7 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
 
     def init_alone(self, args: Any, role: str) -> Any:
         """Call `init` as the framework's own train group does."""
-        options = other_models(args, role)
-        if IS_MILES:
-            options["indep_dp_info"] = framework_module("utils.ft_utils.indep_dp").IndepDPInfo.create_trivial()
-        return self.init(args, role, **options)
+        return self.init(self.args if IS_MILES else args, role, **other_models(args, role), **self.init_options)
 
     def ask_driver(self, question: Any) -> Any:
         """Return the driver's answer once every busy rank has asked or died. See `answers`."""
@@ -83,9 +82,12 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
 
     def weights(self) -> Weights:
         """Return this rank's parameters and router biases in float32, with global expert numbers."""
-        named = framework_module("backends.megatron_utils.update_weight.common").named_params_and_buffers
+        module = "named_weights" if IS_MILES else "update_weight.common"
+        named = framework_module(f"backends.megatron_utils.{module}").named_params_and_buffers
         if self.args.offload_train:
             self.wake_up()
+            if IS_MILES and self.role == "actor":  # Miles alone restores the weights only when it trains.
+                self._switch_model("actor")
         found = {name: tensor.detach().float().clone() for name, tensor in named(self.args, self.model)}
         if self.args.offload_train:
             self.sleep()
@@ -105,10 +107,14 @@ def other_models(args: Any, role: str) -> dict[str, bool]:
     return keywords
 
 
-def actor_arguments(args: Any, role: str, size: int, rank: int, port: int) -> tuple[object, ...]:
-    """Return the arguments with which the framework's train group constructs a train actor."""
-    place = size, rank, "127.0.0.1", port
-    return (args, *place, None, role, 0) if IS_MILES else place
+def _make_actor(actor: type, setup: Any, size: int, rank: int, port: int) -> Any:
+    """Construct a train actor as the framework's train group does."""
+    if IS_MILES:
+        served, served.init_options = miles_roles.actor_alone(actor, setup, size, rank, port)
+        return served
+    served = actor(size, rank, "127.0.0.1", port)
+    served.init_options = {}
+    return served
 
 
 def free_port() -> int:
@@ -123,10 +129,10 @@ class World:
 
     def __init__(self, actor: type[TrainActor], args: Any, size: int, log: Path, role: str) -> None:
         self.alive, self.pipes, self.processes = True, [], []
-        port = free_port()
+        port, setup = free_port(), IS_MILES and miles_roles.role_of(args, role)
         for rank in range(size):
             ours, theirs = _fork.Pipe()
-            given = actor_arguments(args, role, size, rank, port)
+            given = setup, size, rank, port
             process = _fork.Process(target=_serve, args=(actor, given, theirs, log), daemon=True)
             process.start()
             theirs.close()
@@ -153,8 +159,8 @@ def _serve(actor: type[TrainActor], given: tuple[object, ...], pipe: Connection,
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
     ray.get = ray.put = lambda value, **options: value  # Without Ray, a reference is the object itself.
-    framework_module("ray.train_actor").get_local_gpu_id = lambda: 0
-    served = actor(*given)
+    framework_module("ray.train_actor").get_local_gpu_id = lambda *_: 0
+    served = _make_actor(actor, *given)
     served.pipe = pipe
     while True:
         name, arguments = pipe.recv()
@@ -254,9 +260,11 @@ class Harness:
         """`options` builds the command line, and `add` extends the framework's parser."""
         self.log, self.worlds = directory / "ranks.log", []
         self.manager = None if IS_MILES else manager_class()
-        with mock.patch.object(sys, "argv", ["train.py", *options(directory, *more)]):
-            self.args = framework_module("utils.arguments").parse_args(add)
-        self.args.start_rollout_id = 0
+        words = options(directory, *more)
+        with mock.patch.object(sys, "argv", ["train.py", *words]):
+            self.args = miles_roles.parse(words) if IS_MILES else framework_module("utils.arguments").parse_args(add)
+        if not IS_MILES:
+            self.args.start_rollout_id = 0
 
     def __enter__(self) -> Harness:
         return self
@@ -268,7 +276,7 @@ class Harness:
     def args_of(self, role: str) -> Any:
         """Return a role's options. A critic starts from seeded weights, as slime needs a Megatron checkpoint for it."""
         args = copy.deepcopy(self.args)
-        if role == "critic":
+        if role == "critic" and not IS_MILES:
             args.load = str(self.log.parent / "iter_0000000")
             args.disable_param_buffers_cpu_backup = False  # As in the frameworks' drivers.
         return args
@@ -290,26 +298,12 @@ class Harness:
         config = {"dp_size": dp_size, "cp_size": cp_size, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}
         with mock.patch.object(ray, "put", lambda value, **options: value):
             if IS_MILES:
-                return _batch_of_miles(self.args, rollout, config)
+                return miles_roles.shards(self.args, rollout, config)
             manager = bare_manager(self.manager, self.args)
             manager.set_train_parallel_config(config)
             samples, _ = manager._get_rollout_data(rollout)
             data = manager._convert_samples_to_train_data(samples)
             return manager._split_train_data_by_dp(data)
-
-
-def converted_by_miles(args: Any, rollout: int) -> dict[str, Any]:
-    """Return the unsplit batch that Miles makes of a rollout's samples."""
-    samples = framework_module("ray.rollout.debug_data").load_debug_rollout_data(args, rollout)
-    return framework_module("ray.rollout.train_data_conversion").convert_samples_to_train_data(
-        args, *samples, None, None
-    )
-
-
-def _batch_of_miles(args: Any, rollout: int, config: dict[str, int]) -> Any:
-    conversion, store = framework_module("ray.rollout.train_data_conversion"), framework_module("utils.object_store")
-    with mock.patch.object(store, "_INSTANCE", store.RayObjectStore()):
-        return conversion.split_train_data_by_dp(args, converted_by_miles(args, rollout), config)
 
 
 def train(host: Harness, size: int, rollouts: int = ROLLOUTS) -> list[dict]:

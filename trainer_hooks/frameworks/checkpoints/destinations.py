@@ -23,7 +23,7 @@ from trainer_hooks.frameworks.checkpoints.identity import saved_options
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.refusals import new_directories
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import roles_in
+from trainer_hooks.frameworks.settings import saving_roles
 
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}")
 #: One of these files shows that a Hugging Face model is complete.
@@ -70,7 +70,7 @@ def complete_after(roles: Mapping[str, Namespace], rollout: int) -> list[int]:
     """Return the later rollouts than `rollout` of which the --save of each role has a complete checkpoint, of any run."""
     found = {role: _complete_in(view(args).save or "") for role, args in roles.items()}
     later = sorted(number for number in set().union(*found.values()) if number > rollout)
-    return [n for n in later if all(n in found.get(role, ()) for role in roles_in(next(iter(roles.values())), n))]
+    return [n for n in later if all(n in found.get(role, ()) for role in saving_roles(next(iter(roles.values())), n))]
 
 
 def _complete_in(directory: str) -> set[int]:

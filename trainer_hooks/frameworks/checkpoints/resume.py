@@ -37,7 +37,7 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.same_model import check_model, describe_model
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart_state import RestartState, options_digest
-from trainer_hooks.frameworks.settings import Settings, output_option, roles_in
+from trainer_hooks.frameworks.settings import Settings, output_option, saving_roles
 
 logger = logging.getLogger(__name__)
 
@@ -275,7 +275,7 @@ def _is_sound(
     args: Namespace, roles: Mapping[str, Namespace], history: History, sources: Mapping[str, str | None], rollout: int
 ) -> bool:
     """Return whether the run's checkpoints in `sources` and their dataset position are all there, and undamaged."""
-    for directory in (sources[role] or "" for role in roles_in(args, rollout)):
+    for directory in (sources[role] or "" for role in saving_roles(args, rollout)):
         finished = directories.finish_times(directory).get(rollout)
         is_there = finished is not None and history.wrote(directory, rollout, finished)
         if not is_there or damage_of_checkpoint(directory, rollout, with_optimizer=True):

@@ -17,7 +17,6 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.runtime.directories import set_aside
 from megatron_rollout.runtime.threads import wait_until
-from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import first_line
@@ -28,8 +27,9 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout, resumed_rollout
 from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
+from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings, roles_in
+from trainer_hooks.frameworks.settings import Settings, saving_roles
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class RoleSaver:
     """
 
     def __init__(
-        self, args: Namespace, cells: Membership, *, pruner: Pruner | None = None, timer: SaveTimer | None = None
+        self, args: Namespace, cells: RoleTrainer, *, pruner: Pruner | None = None, timer: SaveTimer | None = None
     ) -> None:
         self._latest: int | None = None
         self.has_lost_script_save = False
@@ -358,7 +358,9 @@ class RoleSaver:
                 write_s = min(write_s, max(0.0, written_at - save.returned_at))
         self._timer.note_save(role, save.stall_s, write_s)
         if self._prunes and self._cells.log.flush():  # A restart passes over a checkpoint that the log does not cover.
-            self._pruner.note_complete(role, save.rollout_id, roles_in(self._args, save.rollout_id), self._cells.log)
+            self._pruner.note_complete(
+                role, save.rollout_id, saving_roles(self._args, save.rollout_id), self._cells.log
+            )
 
     def _warn_if_shared(self, directory: str) -> None:
         """Warn if another run was the last to save in `directory`. The lock does not keep out the framework alone."""

@@ -13,7 +13,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 
 import ray
 from ray import ObjectRef
@@ -43,15 +43,12 @@ from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_ce
 from trainer_hooks.frameworks.loss_inputs import check_numbers
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import roles_in
+from trainer_hooks.frameworks.settings import training_roles
 from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 from trainer_hooks.stop.listener import listener
-
-#: A stop also waits between the critic's training and the actor's, because the roles must save the same rollout.
-_ALL_ROLES = "training of this rollout"
 
 
 class FrameworkCells(ScheduledSaves):
@@ -74,7 +71,7 @@ class FrameworkCells(ScheduledSaves):
         self._pg = pg
         self._options = options
         self._manager: ActorHandle = None
-        self._config: dict[str, int] = {}
+        self.parallel_sizes: dict[str, int] = {}
         self.timeouts = cell_timeouts(args)
         RayWithThreads.limit_s = self.timeouts.start_s
         self._start_limit = start_limit(args)
@@ -88,7 +85,7 @@ class FrameworkCells(ScheduledSaves):
         self.trained: int | None = None
         self._last_step: Position | None = None
         self._omissions = Omissions(args, self.role, self._skip_obstacles)
-        self._feedback = StepFeedback(args, self._omissions, lambda: self._all("gpu_memory"))
+        self._feedback = StepFeedback(args, self._omissions, lambda: self.call_all("gpu_memory"))
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""
@@ -117,7 +114,7 @@ class FrameworkCells(ScheduledSaves):
         atexit.register(self._end)
         if self.role == "actor" and args.control_port is not None:
             self.run.start_control_api(args)
-        self._config = self._one("parallel_config")[0]
+        self.parallel_sizes = self._one("parallel_config")[0]
         self._omissions.check_model()
         report_memory(self.role, self.cells.on_all(lambda actor: actor.memory_use.remote(), self.timeouts.progress_s))
         self._check_state()
@@ -131,7 +128,7 @@ class FrameworkCells(ScheduledSaves):
     def _check_state(self) -> None:
         """Check that the ranks' state can be sent in a heal, so that a run that relies on heals fails now and not later."""
         if self.args.num_trainer_cells > 1 and self.args.max_cell_restarts > 0:
-            self._all("check_state")
+            self.call_all("check_state")
 
     def _skip_obstacles(self) -> list[Obstacle]:
         """Return why samples with zero advantage must be trained, as seen by the ranks with their role's options."""
@@ -230,22 +227,10 @@ class FrameworkCells(ScheduledSaves):
         self._places[index] = slots
         return slots[0].group, [slot.bundle for slot in slots], [slot.gpu for slot in slots]
 
-    def async_train(
-        self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ObjectRef] | None = None
-    ) -> list[ObjectRef]:
-        """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
-        listener.defer(_ALL_ROLES)
-        with self.run.timed("train"):
-            values = self._train(rollout_id, rollout_data_ref, external_data)
-            roles = roles_in(self.args, rollout_id)
-            if all(group.trained == rollout_id for role, group in live_groups.items() if role in roles):
-                listener.allow(_ALL_ROLES)
-        self._save_for_recovery(rollout_id)
-        return values
-
-    def _train(
+    def train_rollout(
         self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ObjectRef] | None
     ) -> list[ObjectRef]:
+        """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
         self.run.may_start[self.role].set()
         self.run.begin(rollout_id)
         self.run.faults.point("idle")
@@ -289,9 +274,8 @@ class FrameworkCells(ScheduledSaves):
         return publish_values(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> Batch:
-        """Fetch the batch from the rollout manager, which has normally stored its samples already."""
-        batch: Batch = ray.get(rollout_data_ref[0].inner, timeout=self.timeouts.progress_s)
-        return batch
+        """Return the batch, given what the training script passes for it."""
+        return cast(Batch, rollout_data_ref)
 
     def store(self, batch: Batch) -> Batch:
         """Return the batch in the form that `build_micro_batches` reads. Subclasses use `stored_batch.store_batch`."""
@@ -313,7 +297,7 @@ class FrameworkCells(ScheduledSaves):
                     self.run.may_start[self.role].clear()
 
     def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch) -> None:
-        roles = list(roles_in(self.args, rollout_id))
+        roles = list(training_roles(self.args, rollout_id))
         columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
         means = finite_means(columns)
         means["zero_advantage_share"] = zero_share(self.args, batch)
@@ -334,7 +318,7 @@ class FrameworkCells(ScheduledSaves):
         if self._suspects_a_node and STORED in batch:
             self._suspects_a_node = False
             batch[STORED] = batch[STORED].copied(self.timeouts.progress_s)
-        min_rows = self._config["dp_size"] * (self._config.get("microbatch_group_size_per_vp_stage") or 1)
+        min_rows = self.parallel_sizes["dp_size"] * (self.parallel_sizes.get("microbatch_group_size_per_vp_stage") or 1)
         return split_batch(self.args, rollout_id, batch, self.build_micro_batches, cells, weights, min_rows)
 
     def build_micro_batches(
@@ -348,7 +332,9 @@ class FrameworkCells(ScheduledSaves):
             filler: The row of the padding sample, which is used when a step has fewer samples than ranks.
         """
         build, sizes = self._scheduler()
-        return schedule_cell(build, self.args, self._config, batch[STORED], steps, **{sizes: list(global_batch_sizes)})
+        return schedule_cell(
+            build, self.args, self.parallel_sizes, batch[STORED], steps, **{sizes: list(global_batch_sizes)}
+        )
 
     def _scheduler(self) -> tuple[BuildDpSchedule, str]:
         """Return the framework's `build_dp_schedule`, and the key under which its shards hold the global batch sizes."""
@@ -360,39 +346,22 @@ class FrameworkCells(ScheduledSaves):
         return self.run.arbiter.committed.get(self.role) != self._last_step
 
     def take_gpus_from_servers(self) -> None:
-        """Kill colocated servers and their rollout manager to free the trainer's GPU memory."""
-        if self._manager is None or not view(self.args).colocate or view(self.args).debug_train_only:
-            return
-        if self.run.stopped_after in ("train", "save"):  # The script has not woken the servers yet.
-            return
-        if self.run.pool is not None:
-            self.run.pool.close()
-        ray.kill(self._manager, no_restart=True)
-        time.sleep(self.timeouts.kill_s)  # Only the manager knew the servers' processes.
-
-    def export_hf(self, rollout_id: int, path: str) -> None:
-        """Let one cell export the model in the Hugging Face format. Only Miles' actors have this method."""
-        export = _remote_call("export_hf", rollout_id=rollout_id, path=path)
-        with self.run.trainers, self.run.timed("save"):
-            self.cells.save_on_one(lambda cell: list(map(export, cell.actors)), [path])
+        """End colocated servers, to free the trainer's GPU memory for a last save."""
+        raise NotImplementedError
 
     def onload(self) -> list[object]:
         with self.run.timed("offload"):
-            return self._all("wake_up")
+            return self.call_all("wake_up")
 
     def offload(self) -> list[object]:
         with self.run.timed("offload"):
-            return self._all("sleep")
+            return self.call_all("sleep")
 
     def clear_memory(self) -> list[object]:
         with self.run.timed("offload"):
-            return self._all("clear_memory")
+            return self.call_all("clear_memory")
 
-    def set_rollout_manager(self, rollout_manager: ActorHandle) -> list[object] | None:
-        self._manager = rollout_manager
-        return self._all("set_rollout_manager", rollout_manager)
-
-    def _all(self, name: str, *arguments: object, **options: object) -> list[object]:
+    def call_all(self, name: str, *arguments: object, **options: object) -> list[object]:
         """Call a method on every live cell, and return the results in order of cell and rank."""
         with self.run.trainers:
             results = self.cells.on_all(_remote_call(name, *arguments, **options), self.timeouts.checkpoint_s)
@@ -419,8 +388,8 @@ class FrameworkCells(ScheduledSaves):
         self._ending = True
         self.run.may_start[self.role].set()  # A start that waits for the GPUs gives up.
         if self.role == "actor":  # The actor's group ends the run.
-            if self.next_rollout >= view(self.args).num_rollout and self.cells.live and not self.run.has_ended:
-                self.run.log.append("run_finished", rollouts=view(self.args).num_rollout)
+            if self.cells.live:
+                self.run.finish_if_complete(self.next_rollout, view(self.args).num_rollout)
             self.run.pruner.finish()
             self.run.close()
             self.run.tracker.report_exclusions()

@@ -13,11 +13,11 @@ from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import roles_in
+from trainer_hooks.frameworks.settings import saving_roles
 
 
 class SavingCells(Protocol):
-    """The part of `FrameworkCells` that the last save needs."""
+    """The part of a role's cells, ours or the framework's, that the last save needs."""
 
     args: Namespace
     role: str
@@ -62,8 +62,8 @@ def last_trained() -> int:
 
 
 def groups_in(rollout: int) -> list[SavingCells]:
-    """Return the groups whose roles train in a rollout."""
-    roles = roles_in(live_groups["actor"].args, rollout)
+    """Return the groups whose roles save a rollout."""
+    roles = saving_roles(live_groups["actor"].args, rollout)
     return [group for role, group in live_groups.items() if role in roles]
 
 

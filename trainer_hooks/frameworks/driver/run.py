@@ -19,20 +19,19 @@ from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
+from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.phases import timed
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.targets import Feature
+from trainer_hooks.frameworks.settings import Settings, saving_roles
 from trainer_hooks.run_base import RunBase
 from trainer_hooks.stop.ending import Ending
 from trainer_hooks.stop.listener import listener
@@ -52,7 +51,9 @@ class Run(RunBase[TrainGroup]):
     #: The run of this process, once it has created a train group.
     current: ClassVar[Run | None] = None
 
-    def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
+    def __init__(
+        self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str], votes: bool = True
+    ) -> None:
         path = Path(directory) / "events.jsonl"
         log = EventLog(path, outlast_failures=True)
         earlier = earlier_logs(path)
@@ -60,11 +61,13 @@ class Run(RunBase[TrainGroup]):
         self.is_first_launch = self.history.first is None and not earlier
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
-        if Feature.CELLS in adapter().native_features:
+        if not votes:
             started["votes"] = False
         resumed = self.history.first is not None
         super().__init__(log, self.history.ledger, faults, resumed=resumed, **started)
         self.pruner = Pruner()
+        #: Each role's trainer. `groups` has only those that are our cells.
+        self.roles: dict[str, RoleTrainer] = {}
         self.savers: list[RoleSaver] = []
         #: The rollouts after which all roles save synchronously, to make up for a failed background save. The value is
         #: true if the training script had requested the failed checkpoint, so that its substitute must be kept.
@@ -84,7 +87,7 @@ class Run(RunBase[TrainGroup]):
         self._grows_after: int | None = None
         #: Whether the start is over: the cells have their state, and the servers their first weights.
         self.has_begun = False
-        #: Whether the log has this launch's `launch_ended`.
+        #: Whether the log has this launch's `launch_ended` or `run_finished`.
         self.has_ended = False
         #: The phase at whose end a stop has interrupted the script, if any.
         self.stopped_after = ""
@@ -127,14 +130,12 @@ class Run(RunBase[TrainGroup]):
             MoreGpus: All roles have saved, and the run should restart, because the requested GPUs have arrived or
                 because the live cells are unreachable and must move.
         """
-        order = ["actor"]
-        if "critic" in self.groups:
-            order = ["critic"] if rollout_id < view(args).num_critic_only_steps else ["actor", "critic"]
+        order = list(saving_roles(args, rollout_id))
         if for_recovery:
             order.reverse()
         if role == order[0] and rollout_id + 1 < view(args).num_rollout:
             granted = self._growth is not None and self._growth.granted()
-            if granted or any(group.exclude_unreachable() for group in self.groups.values()):
+            if granted or any(group.exclude_unreachable() for group in self.roles.values()):
                 self._grows_after = rollout_id
         yield self._grows_after == rollout_id
         if self._grows_after == rollout_id and role == order[-1]:
@@ -147,7 +148,7 @@ class Run(RunBase[TrainGroup]):
             return
         for saver in self.savers:
             saver.return_to(next_rollout - 1, history)
-        steps = {role: history.last_step(role, next_rollout) for role in (*self.groups, *self.arbiter.committed)}
+        steps = {role: history.last_step(role, next_rollout) for role in (*self.roles, *self.arbiter.committed)}
         checkpoint = f"iter_{next_rollout - 1:07d}" if next_rollout else None
         if checkpoint is not None:  # The framework may save asynchronously. Loading has proved this one complete.
             self.log.append("checkpoint", checkpoint=checkpoint, steps=steps, version=history.version)
@@ -171,10 +172,16 @@ class Run(RunBase[TrainGroup]):
         """Stop supervising the servers and the cells, and log how the launch ends."""
         if self.pool is not None:
             self.pool.finish()
-        for group in self.groups.values():
+        for group in self.roles.values():
             group.close()
         self.has_ended = True
         self.log.append("launch_ended", **ending.fields())
+
+    def finish_if_complete(self, next_rollout: int, rollouts: int) -> None:
+        """Log that the run has finished, if it has trained all its `rollouts` and this launch has no logged end."""
+        if next_rollout >= rollouts and not self.has_ended:
+            self.has_ended = True
+            self.log.append("run_finished", rollouts=rollouts)
 
     def engines(self) -> Sequence[ActorHandle | None]:
         """Return the first actor of each server, or None for one that is out of service."""

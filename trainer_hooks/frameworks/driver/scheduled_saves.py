@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
+from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.settings import Settings
+
+#: The work for which a stop waits from the beginning of a rollout's training until all roles can save that rollout.
+ROLLOUT = "training of this rollout"
 
 
 class ScheduledSaves:
@@ -22,9 +25,10 @@ class ScheduledSaves:
     next_rollout: int
     saver_class = RoleSaver
 
-    def _create_saver(self, group: TrainGroup) -> None:
+    def _create_saver(self, group: RoleTrainer) -> None:
         self.saver = self.saver_class(self.args, group, pruner=self.run.pruner, timer=self.run.save_timer)
         self.run.savers.append(self.saver)
+        self.run.roles[self.role] = group
 
     def _start_at(self, loaded_start: int) -> bool:
         """Continue the run after the checkpoint that the cells have loaded. Return whether all roles have started."""
@@ -53,7 +57,7 @@ class ScheduledSaves:
             rollout = rollout_id + (self.role == "actor" and bool(view(self.args).use_critic))
             self.run.makes_up_after[rollout] = self.run.makes_up_after.get(rollout) or self.saver.has_lost_script_save
 
-    def _save_for_recovery(self, rollout_id: int) -> None:
+    def save_for_recovery(self, rollout_id: int) -> None:
         """Save a recovery checkpoint after a rollout, if one is due and the training script does not save this rollout."""
         makes_up = rollout_id in self.run.makes_up_after
         is_timely = self.run.save_timer.is_due(rollout_id) and Settings(self.args).measures_recovery_interval

@@ -40,10 +40,10 @@ def split_batch(
     options = copy.copy(args)
     options.balance_data = True
     skipped = batch.get(SKIPPED)
-    skipped_rows = skipped.rows if skipped else ()
+    planned, sizes, omitted = plan_of(args, batch)
+    skipped_rows = skipped.rows if skipped else omitted
     skip = frozenset(chain(*skipped_rows))
-    planned, sizes = plan_of(args, batch)
-    statistics = statistics_of(args, batch, list(chain(*planned)))
+    statistics = statistics_of(args, batch, sorted(set(chain(*planned)).difference(*omitted)))
     shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights, skip=skip, steps=planned)
     filler = len(batch["tokens"])
     if STORED not in batch:

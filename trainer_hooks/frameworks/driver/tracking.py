@@ -12,11 +12,11 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.log import Event, EventLog
 from trainer_hooks.events.metrics_file import MetricsWriter
 from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.failures import optional_file
+from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.phases import PHASES, TRAINER_TIMES
 from trainer_hooks.frameworks.server_status import ServerStatus
 from trainer_hooks.frameworks.servers.actors import failures
@@ -49,7 +49,7 @@ class RunTracker:
             self._health.see(event)
         log.listeners.append(self._see)
 
-    def report(self, group: TrainGroup, rollout_id: int, derive: Callable[[], Mapping[str, float]] = dict) -> None:
+    def report(self, group: RoleTrainer, rollout_id: int, derive: Callable[[], Mapping[str, float]] = dict) -> None:
         """Collect the metrics of a group that has trained a rollout. After the last group, publish them.
 
         `derive` returns further entries for `metrics.jsonl`. It is called once `step_times` describes this rollout.
@@ -111,7 +111,7 @@ class RunTracker:
             self._generation_s = event["seconds"]
 
 
-def finish_wandb_on_ranks(group: TrainGroup, timeout_s: float = _FINISH_S) -> None:
+def finish_wandb_on_ranks(group: RoleTrainer, timeout_s: float = _FINISH_S) -> None:
     """Let the live ranks flush their W&B runs before they are killed. A failure only gives a warning."""
     calls = [actor.finish_wandb.remote() for cell in group.live for actor in cell.actors]
     if errors := dict(failures(dict(enumerate(calls)), timeout_s)):

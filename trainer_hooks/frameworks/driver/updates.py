@@ -5,18 +5,25 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import time
+from collections.abc import Sequence
 from typing import Any
 
 import ray
 
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
+from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.driver.scheduled_saves import ROLLOUT
 from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
+from trainer_hooks.frameworks.settings import training_roles
+from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
 
@@ -81,12 +88,42 @@ class UpdatingCells(FrameworkCells):
                 failure = f"all rollout servers have died, and new ones got no weights ({first_line(error)})"
             control.end_rescue(failure)
 
-    def async_train(self, *arguments: Any, **options: Any) -> list[Any]:
+    def async_train(
+        self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ray.ObjectRef] | None = None
+    ) -> list[ray.ObjectRef]:
+        """Train on a rollout, and save a recovery checkpoint if one is due. Return what `train_rollout` returns."""
         with self.run.trainers:
             if self.run.pool:
                 self.run.pool.log_events()  # The log must list a rollout's weight versions before its samples.
             self._has_trained = True
-            return super().async_train(*arguments, **options)
+            listener.defer(ROLLOUT)
+            with self.run.timed("train"):
+                values = self.train_rollout(rollout_id, rollout_data_ref, external_data)
+                roles = training_roles(self.args, rollout_id)
+                if all(group.trained == rollout_id for role, group in live_groups.items() if role in roles):
+                    listener.allow(ROLLOUT)
+            self.save_for_recovery(rollout_id)
+            return values
+
+    def fetch(self, rollout_data_ref: Any) -> Batch:
+        """Fetch the batch from the rollout manager, which has normally stored its samples already."""
+        batch: Batch = ray.get(rollout_data_ref[0].inner, timeout=self.timeouts.progress_s)
+        return batch
+
+    def take_gpus_from_servers(self) -> None:
+        """Kill colocated servers and their rollout manager to free the trainer's GPU memory."""
+        if self._manager is None or not view(self.args).colocate or view(self.args).debug_train_only:
+            return
+        if self.run.stopped_after in ("train", "save"):  # The script has not woken the servers yet.
+            return
+        if self.run.pool is not None:
+            self.run.pool.close()
+        ray.kill(self._manager, no_restart=True)
+        time.sleep(self.timeouts.kill_s)  # Only the manager knew the servers' processes.
+
+    def set_rollout_manager(self, rollout_manager: Any) -> list[object] | None:
+        self._manager = rollout_manager
+        return self.call_all("set_rollout_manager", rollout_manager)
 
     def _end(self) -> None:
         if pool := self.run.pool:

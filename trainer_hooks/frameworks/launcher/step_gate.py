@@ -20,6 +20,7 @@ from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY
 from trainer_hooks.frameworks.options.zero_advantages import trainer_functions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.targets import Feature
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
@@ -84,10 +85,9 @@ def unread_code(installed: Installed, args: Namespace) -> UnreadCode:
 def refuse_unread_code(installed: Installed, args: Namespace) -> None:
     """Raise ConfigError if several cells or --low-memory-logprobs would run unread code, unless the user vouches for it."""
     gated = []
-    native = adapter().native_features
-    if (args.num_trainer_cells or 1) > 1 and CELLS not in native:
+    if (args.num_trainer_cells or 1) > 1 and not Settings(args).has_native_trainer:
         gated.append((f"{CELLS} {args.num_trainer_cells}", _INDEPENDENT, "use one cell"))
-    if args.low_memory_logprobs and LOW_MEMORY not in native:
+    if args.low_memory_logprobs and not adapter().has_fused_logprobs:
         gated.append((LOW_MEMORY, _SOFTMAX, "leave the option out"))
     if not gated or view(args).debug_rollout_only or not (unread := unread_code(installed, args)):
         return

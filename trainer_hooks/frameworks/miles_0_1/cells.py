@@ -86,7 +86,7 @@ class MilesCells(UpdatingCells):
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
         self._manager = rollout_manager
-        config = whole_trainer(self.args, self._config)
+        config = whole_trainer(self.args, self.parallel_sizes)
         ray.get(rollout_manager.set_train_parallel_config.remote(config), timeout=self.timeouts.start_s)
 
     def _sender(self) -> Sender:

@@ -16,7 +16,7 @@ def _several_ranks_save_asynchronously(args: Namespace) -> bool:
 
 
 RULES: dict[str, list[Rule]] = {
-    **{feature: rules for feature, rules in newer.RULES.items() if feature != newer.SEVERAL_CELLS},
+    **{feature: rules for feature, rules in newer.RULES.items() if feature != newer.MILES_CELLS},
     AHEAD: [Rule("--recompute-logprobs-via-prefill", "it would hide the older weights' logprobs; leave it out")],
     TOKEN: [Rule("--use-miles-router", NO_TOKEN)],
     CELLS: [

@@ -34,7 +34,7 @@ def store(args: Namespace, batch: Batch) -> Batch:
         for shard in package_shards(args, padded, [[row] for row in range(len(padded["tokens"]))]):
             put(shard)
 
-    return store_batch(batch, package, args, plan=lambda: _plan(args, batch), trained_lengths=lambda: _lengths(batch))
+    return store_batch(batch, package, args, plan=lambda: _plan(args, batch), lengths=_lengths(batch))
 
 
 def _lengths(batch: Batch) -> list[int]:

@@ -26,7 +26,41 @@ from trainer_hooks.frameworks.rank.saving import SavingRank, options_off
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 
 
-class LoggedRank(SavingRank, RestoringRank):
+class MilesSaves(SavingRank):
+    """The saves of a rank whose options are frozen, in our cells and under Miles' controller alike."""
+
+    def wrap_saves(self) -> None:
+        """Add to Miles' checkpoints what a resume needs. Call this before the model is built."""
+
+        @wrapper_of("megatron.training.checkpointing", "generate_state_dict")
+        def with_all_options(original: Original, *arguments: object, **options: object) -> object:
+            """Save Miles' options and ours beside Megatron's, for a resume to compare."""
+            state = original(*arguments, **options)
+            if record := vars(rank_options).get("trainer_cell_record"):  # A load calls this function too.
+                saved = without_credentials(plain(rank_options)) | vars(state["args"])
+                state["args"] = Namespace(**saved | {"trainer_cell_record": record})
+            return state
+
+        @WorkerTargets.save_adapter.wrapper()
+        def save_with_manifest(original: Original, *arguments: object, **options: object) -> None:
+            """Complete an adapter's checkpoint, for which Miles writes no tracker file."""
+            if self.keeps_checkpoint or self._writes is None:
+                return
+            original(*arguments, **options)
+            if dist.get_rank() == 0:
+                write_manifest(path_of(rank_options.save, self._writes), rank_options, digests=())
+                track(rank_options.save, self._writes)
+
+    @contextlib.contextmanager
+    def _without(self, names: Sequence[str]) -> Iterator[None]:
+        with options_off(self.args, names), options_off(self.args.backend, names):
+            yield
+
+    def _loaded_with(self) -> Namespace:
+        return rank_options
+
+
+class LoggedRank(MilesSaves, RestoringRank):
     """The train actor. `role.py` calls the methods that Miles' own class lacks."""
 
     _has_state = False
@@ -51,32 +85,14 @@ class LoggedRank(SavingRank, RestoringRank):
         record.install()
         isolate_writer()
         load_chosen_checkpoint()
+        self.wrap_saves()
         self._tracker = RankTracker(WorkerTargets.log.get())
-
-        @wrapper_of("megatron.training.checkpointing", "generate_state_dict")
-        def with_all_options(original: Original, *arguments: object, **options: object) -> object:
-            """Save Miles' options and ours beside Megatron's, for a resume to compare."""
-            state = original(*arguments, **options)
-            if record := vars(rank_options).get("trainer_cell_record"):  # A load calls this function too.
-                saved = without_credentials(plain(rank_options)) | vars(state["args"])
-                state["args"] = Namespace(**saved | {"trainer_cell_record": record})
-            return state
 
         @WorkerTargets.save_checkpoint.wrapper()
         def save_unless_complete(original: Original, *arguments: object, **options: object) -> None:
             """Never overwrite a complete checkpoint. Miles also heals a cell through this function."""
             if options.get("non_persistent_ckpt") or not self.keeps_checkpoint:
                 original(*arguments, **options)
-
-        @WorkerTargets.save_adapter.wrapper()
-        def save_with_manifest(original: Original, *arguments: object, **options: object) -> None:
-            """Complete an adapter's checkpoint, for which Miles writes no tracker file."""
-            if self.keeps_checkpoint or self._writes is None:
-                return
-            original(*arguments, **options)
-            if dist.get_rank() == 0:
-                write_manifest(path_of(rank_options.save, self._writes), rank_options, digests=())
-                track(rank_options.save, self._writes)
 
         @WorkerTargets.log.wrapper()
         def log_and_keep(original: Original, args: object, metrics: dict[str, float], step_key: str) -> None:
@@ -113,14 +129,6 @@ class LoggedRank(SavingRank, RestoringRank):
         yield
         if was_asleep:
             self.sleep()
-
-    @contextlib.contextmanager
-    def _without(self, names: Sequence[str]) -> Iterator[None]:
-        with options_off(self.args, names), options_off(self.args.backend, names):
-            yield
-
-    def _loaded_with(self) -> Namespace:
-        return rank_options
 
 
 def _ignore_record() -> None:

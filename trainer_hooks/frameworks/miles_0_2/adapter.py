@@ -81,7 +81,8 @@ class _WorkerAdapter(MilesAdapter):
         Feature.START_CHECK: "the driver checks each worker as it calls it",
     }
     derived_options = ("run_uuid", "requested_load", "api_server_port", "save_debug_event_data")
-    native_features = (Feature.CELLS, Feature.LOW_MEMORY)
+    has_fused_logprobs = True
+    saves_idle_actor = True
     tis_module = "miles.backends.training_utils.loss.hub.corrections"
     position_file = "rollout/{}/data_source/state.pt"
     omits_zero_advantages = True

@@ -1,8 +1,7 @@
-"""Miles' broadcast of the weights, changed so that a dead server fails only itself and Miles can replace it.
+"""Miles' weight updates, changed so that a dead server fails only itself, and a cell can take over another's servers.
 
-All servers still share one process group, so an update sends no more than before. That group is formed anew whenever the
-servers that have answered the update's pause are others than its members. A death inside the broadcast itself blocks the
-group until --update-weights-timeout, and then restarts the run.
+In a broadcast, all servers share one process group, which is formed anew whenever the servers that have answered the
+update's pause are others than its members. A death inside the broadcast itself blocks that group until a timeout.
 """
 
 from __future__ import annotations
@@ -12,10 +11,16 @@ from typing import Any
 
 import torch.distributed as dist
 from miles.backends.training_utils.weight_update.protocols import broadcast
+from miles.backends.training_utils.weight_update.protocols.cuda_ipc import UpdateWeightFromTensor
 from miles.backends.training_utils.weight_update.protocols.utils.data_replica import get_data_replica_rank_and_size
 from miles.backends.training_utils.weight_update.rollout_cell_updater import create_rollout_cell_updaters
 from miles.utils.async_utils import wait_futures
 from torch import Tensor
+
+from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+
+#: The name of the process group in which a colocated trainer broadcasts to servers on other GPUs.
+_REMOTE_GROUP = "miles"
 
 
 class BroadcastToLiveServers(broadcast.UpdateWeightFromDistributed):
@@ -72,3 +77,30 @@ class PackedBroadcastToLiveServers(BroadcastToLiveServers):
     """The same for `broadcast_packed`."""
 
     mode = "broadcast_packed"
+
+
+class ColocatedAndRemoteServers(UpdateWeightFromTensor):
+    """The protocol of --colocate, in which the servers on other GPUs also get the pause, the session and the version."""
+
+    _model_update_groups: dist.ProcessGroup | None
+
+    def connect(self, **options: Any) -> None:
+        if self._model_update_groups is not None:
+            group, self._model_update_groups = self._model_update_groups, None
+            broadcast.disconnect_rollout_engines_from_distributed(
+                _REMOTE_GROUP, group, self.distributed_rollout_engines
+            )
+        clients, offsets = options["rollout_engines"], options["engine_gpu_offsets"]
+        remote = [client for client, offset in zip(clients, offsets, strict=True) if offset >= dist.get_world_size()]
+        if dist.get_rank() == 0:  # They may still be in the group of a cell that has died.
+            broadcast.disconnect_rollout_engines_from_distributed(_REMOTE_GROUP, None, remote)
+        super().connect(**options)
+        self.is_sender: bool = self.is_sender or self._model_update_groups is not None
+        self.rollout_engines = clients
+        self.cell_updaters_of_cell_id = create_rollout_cell_updaters(self.args, clients, options["engine_cell_ids"])
+
+
+def reach_remote_servers(args: object) -> None:
+    """Make this train actor use `ColocatedAndRemoteServers`. Miles' hook for a protocol excludes --colocate."""
+    path = f"{__name__}.{ColocatedAndRemoteServers.__name__}"
+    WorkerTargets.colocated_protocol.replace(path, reason="Pause the servers on other GPUs, and set their version.")

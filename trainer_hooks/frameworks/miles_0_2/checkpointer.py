@@ -27,10 +27,13 @@ from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_afte
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
 from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch
+from trainer_hooks.frameworks.driver.scheduled_saves import ROLLOUT
 from trainer_hooks.frameworks.driver.shares import sample_ids
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
+from trainer_hooks.frameworks.miles_0_2.cells import CellsHandle, MilesCells, take_over_trainers
 from trainer_hooks.frameworks.miles_0_2.engines import InferenceHandle, servers, watch_servers
-from trainer_hooks.frameworks.miles_0_2.role import ROLLOUT, Role, TrainerHandle, batches
+from trainer_hooks.frameworks.miles_0_2.role import Role, TrainerHandle, batches
+from trainer_hooks.frameworks.miles_0_2.store import stored_batches
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched
 from trainer_hooks.frameworks.restart.failed_nodes import leave_failing_gpus
@@ -45,6 +48,8 @@ def follow_run(args: Namespace) -> None:
     """Put our classes between Miles' script and its workers. Call this in the driver."""
     watch_servers(args)
     Pool.restarts = RestartPolicy(max_restarts=args.max_cell_restarts)
+    if not Settings(args).has_native_trainer:
+        take_over_trainers()
     ranks: dict[str, object] = {"worker_class": f"{__package__}.actor.LoggedRank"}
     if not Settings(args).has_threaded_ranks:  # Miles would thread them for our replacement of servers too.
         ranks["concurrency_groups"] = None
@@ -60,10 +65,13 @@ def follow_run(args: Namespace) -> None:
         target.replace(staticmethod(create), reason="Let the driver save through these workers, and learn of errors.")
 
     @WorkerTargets.trainer_handle.wrapper()
-    def logged_trainer(original: Original, config: Any, *, trainer_id: str, **options: object) -> TrainerHandle:
+    def logged_trainer(original: Original, config: Any, *, trainer_id: str, **options: object) -> object:
         """Log a role's steps, and save its checkpoints."""
         role = next(trainer.role for trainer in config.raw_megatron.trainers if trainer.trainer_id == trainer_id)
-        load_own_checkpoint(role_args := options_by_role(args)[role], role)
+        role_args = options_by_role(args)[role]
+        if not Settings(args).has_native_trainer:
+            return CellsHandle(role_args, role, trainer_id)
+        load_own_checkpoint(role_args, role)
         return TrainerHandle(original(config, trainer_id=trainer_id, **options), role_args, role, trainer_id)
 
     @WorkerTargets.executor_handle.wrapper()
@@ -73,8 +81,8 @@ def follow_run(args: Namespace) -> None:
         return ExecutorHandle.current
 
 
-def _roles() -> list[Role]:
-    return cast(list[Role], list(live_groups.values()))
+def _roles() -> list[Role | MilesCells]:
+    return cast(list[Role | MilesCells], list(live_groups.values()))
 
 
 class ExecutorHandle(Handle):
@@ -94,11 +102,20 @@ class ExecutorHandle(Handle):
         self.temporary_positions: set[int] = set()
         self._generations = GenerationWatch(args, POLL_S)
         self._is_first = True
+        self._args = args
+
+    async def init(self) -> None:
+        await self.handle.init()
+        if not Settings(self._args).has_native_trainer:
+            await self.handle.keep_batches_whole(self._args)
 
     async def repeat_lost_evaluation(self) -> None:
         """Do that before the launch's first rollout, or before its end if it has none."""
-        actor, is_first, self._is_first = cast(Role, live_groups["actor"]), self._is_first, False
-        if is_first and (rollout := lost_evaluation(actor.args, actor.log.recovered, actor.next_rollout)) is not None:
+        actor, is_first, self._is_first = live_groups["actor"], self._is_first, False
+        if (
+            is_first
+            and (rollout := lost_evaluation(actor.args, actor.run.log.recovered, actor.next_rollout)) is not None
+        ):
             await InferenceHandle.current.prepare_eval()
             await self.eval(rollout)
 
@@ -111,6 +128,8 @@ class ExecutorHandle(Handle):
     async def _get_with_position(self, rollout_id: int) -> object:
         batch = await self.handle.get(rollout_id)
         args = _roles()[0].args
+        if not Settings(args).has_native_trainer:
+            stored_batches[rollout_id] = await self.handle.store_batch()
         if args.save and _may_save_position(args, rollout_id):
             self.temporary_positions.add(rollout_id)
             try:
@@ -145,7 +164,7 @@ class ExecutorHandle(Handle):
         return result, means
 
     def _log(self, kind: str, **fields: object) -> None:
-        _roles()[0].log.append(kind, **fields)
+        _roles()[0].run.log.append(kind, **fields)
         self._generations.see(kind, fields)
 
     def _raise_if_overdue(self) -> None:
@@ -184,17 +203,22 @@ class RunCheckpointer(PeriodicCheckpointer):
     async def after_train(self, rollout_id: int) -> None:
         """Save what is due, and then obey a stop."""
         del batches[rollout_id]
+        stored_batches.pop(rollout_id, None)
+        self._actor.trained, self._actor.next_rollout = (
+            rollout_id,
+            rollout_id + 1,
+        )  # Also if only the critic has trained.
         args, positions = self._actor.args, ExecutorHandle.current.temporary_positions
         positions -= {number for number in positions if number < rollout_id and _delete_unused_position(args, number)}
         if self.save_due(rollout_id):
             positions.discard(rollout_id)
         elif args.save:
             for role in reversed(_roles()):
-                role._save_for_recovery(rollout_id)
+                role.save_for_recovery(rollout_id)
         await super().after_train(rollout_id)
         listener.allow(ROLLOUT)
-        for pool in (servers, self._actor.pool) if rollout_id + 1 < args.num_rollout else ():
-            leave_failing_gpus(pool.failing.values())  # Miles would restart a cell or a server there without an end.
+        if rollout_id + 1 < args.num_rollout:
+            leave_failing_gpus([*servers.failing.values(), *self._actor.failing_gpus()])
 
     async def close(self, succeeded: bool) -> None:
         """End the launch. Miles stops its trainer right after this."""
@@ -207,12 +231,11 @@ class RunCheckpointer(PeriodicCheckpointer):
                 await super().close(succeeded)
                 for role in _roles():
                     role.saver.complete_pending()
-                if actor.next_rollout >= actor.args.num_rollout:
-                    run.log.append("run_finished", rollouts=actor.args.num_rollout)
+                run.finish_if_complete(actor.next_rollout, actor.args.num_rollout)
             end_before_teardown(None if succeeded else sys.exception())
         finally:
-            for role in _roles() if actor.args.use_wandb else ():
-                finish_wandb_on_ranks(role.group)
+            for trainer in run.roles.values() if actor.args.use_wandb else ():
+                finish_wandb_on_ranks(trainer)
 
 
 def _report_unless_exit(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

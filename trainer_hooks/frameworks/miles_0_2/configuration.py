@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.evaluation import give_schedule
 from trainer_hooks.frameworks.miles_0_2 import hooks
 from trainer_hooks.frameworks.miles_0_2.debug_log import debug_log_of
-from trainer_hooks.frameworks.miles_0_2.features import select_features
+from trainer_hooks.frameworks.miles_0_2.features import select_features, wants_our_cells
 from trainer_hooks.frameworks.miles_0_2.options import read_with
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
@@ -61,7 +61,7 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
         vars(given).update(vars(args))
         vars(args).update(changes)
         give_schedule(args)  # The launcher does that only around the first parse.
-        select_features(args)
+        select_features(args, wants_our_cells(given))
         if args.num_trainer_cells is not None and args.lora_rank and tracks_adapters(args.load):
             adapters.update(load=args.load, ckpt_step=args.ckpt_step)
             args.load = args.ckpt_step = None  # Miles refuses such a --load. `_changes` names the adapter instead.
@@ -78,6 +78,7 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
     if args.train_backend == "megatron" and not adapters:  # Miles does this only when it starts a trainer.
         resolve_args_checkpoint_load(args, role="actor")
     args.critic_load = args.critic_load or args.load
+    Settings(args).has_native_trainer = not wants_our_cells(given)
     Settings(args).has_threaded_ranks = bool(given.use_fault_tolerance or args.indep_dp)
     return args, Parsed(config, dict(vars(args)), given, parse)
 

@@ -8,18 +8,20 @@ import functools
 import shlex
 import time
 from argparse import Namespace
+from collections.abc import Collection, Sequence
 from typing import Any, ClassVar
 
 from miles.ray.specs.inference import POOL_CATEGORY_INFERENCE_ENGINE, InferenceEngineSpec
 
 from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE
 from megatron_rollout.patches import Original
+from trainer_hooks.cells.supervision.cell import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.miles_0_2.options import engine_command
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
-from trainer_hooks.frameworks.miles_0_2.workers import Handle, Pool, checks, last_output, watched
+from trainer_hooks.frameworks.miles_0_2.workers import Handle, Pool, ask_manager, checks, last_output, watched
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.pinger import Pinger
@@ -114,6 +116,21 @@ def _check_servers(args: Namespace, error: BaseException | None) -> None:
     if problem:
         Handle.is_abandoned = True
         raise NoLiveEngines(problem)
+
+
+def stop_colocated_servers(args: Namespace) -> None:
+    """Free the trainer's GPU memory."""
+    if args.colocate:
+        ask_manager("stop_cells", list(servers.cells))
+
+
+def log_updates(version: int, sender: Cell, names: Sequence[str], failed: Collection[str], **fields: float) -> None:
+    """Log the outcome of one cell's weight update for each of these servers, apart from external ones."""
+    servers.look()
+    for name in names:
+        if Run.current and name in servers.cells:
+            cells = {"trainer_cell": sender.index, "rollout_cell": servers.cells[name].index}
+            Run.current.log.append("refit", version=version, **cells, ok=name not in failed, **fields)
 
 
 class InferenceHandle(Handle):

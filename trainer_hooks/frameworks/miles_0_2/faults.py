@@ -93,6 +93,17 @@ FAULTS = (
         has="disable_param_buffers_cpu_backup = True",
         correction=use_restoring_ranks,
     ),
+    Fault(
+        options="--colocate with more GPUs for the servers than for the trainer",
+        effect="the servers on the further GPUs get the weights without a pause, a cache flush or the new version",
+        upstream="None",
+        applies=lambda args: (
+            args.colocate and (args.rollout_num_gpus or 0) > args.actor_num_nodes * args.actor_num_gpus_per_node
+        ),
+        file="miles/backends/training_utils/weight_update/protocols/cuda_ipc.py",
+        has="self.rollout_engines = rollout_engines[:colocate_engine_nums]",
+        correction=f"{__package__}.broadcast.reach_remote_servers",
+    ),
     PADDED_BUCKETS,
     SPLIT_EPISODES,
     MEDIA_ROWS,

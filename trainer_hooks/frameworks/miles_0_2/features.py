@@ -1,4 +1,4 @@
-"""Turn on Miles' own trainer cells, replacement of servers and fused logprobs for our options, before it validates."""
+"""Turn on Miles' own replacement of servers and fused logprobs for our options, before it validates them."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import tracked
-from trainer_hooks.frameworks.miles_0_2.rules import NEEDS_OUR_CELLS, SEVERAL_CELLS
+from trainer_hooks.frameworks.miles_0_2.rules import MILES_CELLS
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.args import RUN_DIR, raise_if
+from trainer_hooks.frameworks.options.args import raise_if
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.servers.port_claims import hold_free_port
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
@@ -24,27 +24,28 @@ _OF_SERVERS = ["rollout", "weight_update"]
 _FORMER_POSITION = "rollout/global_dataset_state_dict_{}.pt"
 
 
-def select_features(args: Namespace) -> None:
+def wants_our_cells(given: Namespace) -> bool:
+    """Return whether a command line needs our cells. Otherwise Miles' own trainer takes the steps."""
+    steers_cells = given.control_port is not None or bool(given.inject_fault)
+    return given.num_trainer_cells is not None and (given.num_trainer_cells > 1 or steers_cells)
+
+
+def select_features(args: Namespace, has_our_cells: bool) -> None:
     """Change the options that Miles is about to validate. Raise ConfigError for what it would refuse only later."""
     _refuse_former_checkpoint(args)
     if args.skip_zero_advantages:
         raise_if([f"Miles v0.2.1 omits those samples itself where that is safe; use {LEAN}, or leave it out"], SKIP)
-    if args.control_port == 0:  # A rule would take that for "off".
-        raise ConfigError([f"--control-port: {NEEDS_OUR_CELLS}"])
     if args.low_memory_logprobs and not args.no_low_memory_logprobs:
         raise_if(rule_problems(args, LOW_MEMORY), LOW_MEMORY)
         args.log_probs_backend = "fused" if args.log_probs_backend == "torch" else args.log_probs_backend
     given = list(args.ft_components or _OF_SERVERS) if args.use_fault_tolerance else []
     components = dict.fromkeys(given)
-    if "train" in components and args.num_trainer_cells == 1:  # That count may come from --run-dir.
+    if has_our_cells:
+        components.pop("train", None)
+    elif "train" in components and args.num_trainer_cells is not None and not args.debug_rollout_only:
         args.num_trainer_cells = max(1, args.actor_num_nodes * args.actor_num_gpus_per_node // _replica_size(args))
-    if (args.num_trainer_cells or 1) > 1 and not args.debug_rollout_only:
-        if problems := list(cell_problems(args)):
-            problems[-1] += (
-                f". With {RUN_DIR} alone, a failure restarts the run. Miles v0.1.0 has our more general cells"
-            )
-        raise_if(problems, f"{CELLS} {args.num_trainer_cells}")
-        components["train"] = None
+        if args.num_trainer_cells > 1 and (problems := list(_problems_of_miles_cells(args))):
+            raise_if([*problems, f"to train in our cells instead, add {CELLS} {args.num_trainer_cells}"], MILES_CELLS)
     if (args.num_trainer_cells is not None or "rollout" in components) and _can_replace_servers(args):
         components |= dict.fromkeys(_OF_SERVERS)
         protocol = _PROTOCOLS[args.update_weight_transfer_mode]
@@ -73,12 +74,8 @@ def _replica_size(args: Namespace) -> int:
     return int(args.tensor_model_parallel_size * args.pipeline_model_parallel_size * args.context_parallel_size)
 
 
-def cell_problems(args: Namespace) -> Iterator[str]:
-    """Yield what Miles' own cells cannot train."""
-    yield from rule_problems(args, SEVERAL_CELLS)
-    gpus, size = args.actor_num_nodes * args.actor_num_gpus_per_node, _replica_size(args)
-    if gpus != size * args.num_trainer_cells:
-        yield f"each of Miles' cells has TP x PP x CP = {size} GPUs, so the trainer's {gpus} make {gpus // size} cells"
+def _problems_of_miles_cells(args: Namespace) -> Iterator[str]:
+    yield from rule_problems(args, MILES_CELLS)
     samples = args.rollout_batch_size * args.n_samples_per_prompt
     if args.num_steps_per_rollout not in (None, 1) or args.global_batch_size not in (None, samples):
         yield f"Miles' cells take one optimizer step per rollout; use --global-batch-size {samples}"

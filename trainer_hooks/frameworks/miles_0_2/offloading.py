@@ -57,9 +57,12 @@ class RestoringRank(MegatronTrainRayActor):
 
     def _load_auxiliary_checkpoints(self) -> None:
         """Miles calls this once the actor has loaded its checkpoint, and then takes the backup of its weights."""
+        self._check_loaded_weights()
+        super()._load_auxiliary_checkpoints()
+
+    def _check_loaded_weights(self) -> None:
         if not self.args.lora_rank:
             _recover_if_undefined(self.args, self.model, self.optimizer)
-        super()._load_auxiliary_checkpoints()
 
 
 def _recover_if_undefined(config: Any, model: Sequence[Any], optimizer: Any) -> None:

@@ -7,7 +7,7 @@ import contextlib
 import time
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, cast
+from typing import Any
 
 import ray
 from miles.ray.specs.train import compute_trainer_pool_id
@@ -18,24 +18,22 @@ from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.calls import Call, outcome
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
 from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.save_watch import SaveWatch
-from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.run import run_of
-from trainer_hooks.frameworks.driver.scheduled_saves import ScheduledSaves
+from trainer_hooks.frameworks.driver.scheduled_saves import ROLLOUT, ScheduledSaves
 from trainer_hooks.frameworks.miles_0_2.debug_log import SaverWithDebugLog
-from trainer_hooks.frameworks.miles_0_2.engines import servers
+from trainer_hooks.frameworks.miles_0_2.engines import log_updates, stop_colocated_servers
 from trainer_hooks.frameworks.miles_0_2.progress import progress_mark
-from trainer_hooks.frameworks.miles_0_2.workers import EXITED, POLL_S, Handle, Pool, ask_manager, checks, watched
+from trainer_hooks.frameworks.miles_0_2.workers import EXITED, POLL_S, Handle, Pool, checks, watched
 from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
-from trainer_hooks.frameworks.settings import roles
+from trainer_hooks.frameworks.settings import training_roles
 from trainer_hooks.frameworks.timeouts import cell_timeouts
 from trainer_hooks.stop.listener import listener
 
-#: A stop waits from the beginning of a rollout's training until its dataset position is saved.
-ROLLOUT = "training of this rollout"
 #: The fields of the event `accepted` of each rollout that is generated and not yet trained.
 batches: dict[int, dict[str, object]] = {}
 #: How long the ranks of a replacement cell get to say whether they have been healed.
@@ -43,17 +41,16 @@ _ANSWER_S = 0.5
 
 
 class Role(ScheduledSaves):
-    """Has the methods of `TrainGroup` and `FrameworkCells` through which the shared code saves, reports and stops."""
+    """A `RoleTrainer` and `SavingCells` whose steps Miles' own trainer takes."""
 
     saver_class = SaverWithDebugLog
 
     def __init__(self, args: Namespace, role: str, trainer_id: str) -> None:
         self.args, self.role = args, role
         self.timeouts = cell_timeouts(args)
-        self.run = run_of(args.output_dir, args.num_trainer_cells, False, ())
+        self.run = run_of(args.output_dir, args.num_trainer_cells, False, (), votes=False)
         self.log, self.arbiter, self.version = self.run.log, self.run.arbiter, self.run.history.version
         self.pool = Pool(name=compute_trainer_pool_id(trainer_id), side="trainer", role=role)
-        self.group = cast(TrainGroup, self)
         self.trained: int | None = None
         self.next_rollout = 0
         self.is_within_rollout = False
@@ -68,8 +65,8 @@ class Role(ScheduledSaves):
         checks[self.role] = self.check
         for cell in self.live:  # Without this event, the dashboard would show it as starting for good.
             self.pool.note("heal", cell, source=None, version=self.version)
-        run.groups[self.role], live_groups[self.role] = self.group, self
-        self._create_saver(self.group)
+        live_groups[self.role] = self
+        self._create_saver(self)
         if self._start_at(first_rollout):
             atexit.register(run.close)
             atexit.register(run.pruner.finish)
@@ -122,7 +119,8 @@ class Role(ScheduledSaves):
             self.run.begin(rollout_id)
             self._finalize_save(rollout_id)
             if self.role == "critic" or not self.args.use_critic:  # The critic trains first.
-                self.log.append("accepted", rollout_id=rollout_id, roles=list(roles(self.args)), **batches[rollout_id])
+                roles = list(training_roles(self.args, rollout_id))
+                self.log.append("accepted", rollout_id=rollout_id, roles=roles, **batches[rollout_id])
             before = self._trained_samples()
             attempt = self.arbiter.begin(Step(self.role, rollout_id, 0), 0, [cell.index for cell in self.live])
             self.is_within_rollout = True
@@ -131,7 +129,7 @@ class Role(ScheduledSaves):
             self.arbiter.decide(attempt, {})
             self.log.append("committed", **attempt.to_dict(), samples=batches[rollout_id]["samples"])
             self.trained, self.next_rollout, self.is_within_rollout = rollout_id, rollout_id + 1, False
-            self.run.tracker.report(self.group, rollout_id)
+            self.run.tracker.report(self, rollout_id)
         return result
 
     def _trained_samples(self) -> set[int]:
@@ -158,13 +156,9 @@ class Role(ScheduledSaves):
             except ray.exceptions.RayTaskError as error:
                 raise UpdateKeepsFailing(f"a weight update has failed ({first_line(error)})") from error
             self.version += 1
-            servers.look()
             parts = split_evenly(len(names), len(senders) if "weight_update" in (self.args.ft_components or ()) else 1)
             for sender, part in zip(senders, parts, strict=False):
-                for name in filter(servers.cells.__contains__, names[part]):  # Others are external.
-                    cells = {"trainer_cell": sender.index, "rollout_cell": servers.cells[name].index}
-                    is_ok, seconds = name not in result.failed_cell_ids, time.monotonic() - began
-                    self.log.append("refit", version=self.version, **cells, ok=is_ok, seconds=seconds)
+                log_updates(self.version, sender, names[part], result.failed_cell_ids, seconds=time.monotonic() - began)
         return result
 
     def by_cell(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> tuple[dict[int, list[Any]], list[Cell]]:
@@ -216,9 +210,11 @@ class Role(ScheduledSaves):
         return self.by_cell(self.live, lambda _, actor: actor.sleep.remote(), self.timeouts.checkpoint_s)
 
     def take_gpus_from_servers(self) -> None:
-        """Stop colocated servers, to free the trainer's GPU memory."""
-        if self.args.colocate:
-            ask_manager("stop_cells", list(servers.cells))
+        stop_colocated_servers(self.args)
+
+    def failing_gpus(self) -> list[Sequence[Slot]]:
+        """Return the GPUs on which Miles would restart a cell without an end."""
+        return list(self.pool.failing.values())
 
     def exclude_unreachable(self) -> bool:
         return False
@@ -232,15 +228,30 @@ def _death_by(error: BaseException) -> DeathCause:
     return DeathCause(kind, first_line(error).removeprefix("NonRetryableError: "), diagnose(error))
 
 
-class TrainerHandle(Handle):
+class SavingHandle[R: ScheduledSaves]:
+    """The saves that Miles' script asks of a role's trainer."""
+
+    role: R
+
+    async def save_model(self, rollout_id: int, force_sync: bool = False, save_subdir: None = None) -> None:
+        miles_prunes = self.role.args.keep_recent_checkpoints is not None
+        self.role.save_model(rollout_id, force_sync or miles_prunes)
+        if miles_prunes:  # It must not count the recovery checkpoints that this one replaces.
+            self.role.run.pruner.finish()
+
+    async def finalize_save(self, wait: bool) -> None:
+        self.role.saver.complete_pending()
+
+
+class TrainerHandle(SavingHandle[Role], Handle):
     """The driver's handle on the controller of one role."""
 
     def __init__(self, handle: Any, args: Namespace, role: str, trainer_id: str) -> None:
         super().__init__(handle)
-        self._role = Role(args, role, trainer_id)
+        self.role = Role(args, role, trainer_id)
 
     async def init(self, request: Any) -> Any:
-        role = self._role
+        role = self.role
         role.args.num_rollout = request.num_rollout  # It may follow from --num-epoch.
         role.pool.look()
         starts = await watched(self.handle.init(request))
@@ -248,25 +259,16 @@ class TrainerHandle(Handle):
         return starts
 
     async def train(self, rollout_id: int, *arguments: object, **options: object) -> object:
-        return await self._role.train(rollout_id, lambda: self.handle.train(rollout_id, *arguments, **options))
+        return await self.role.train(rollout_id, lambda: self.handle.train(rollout_id, *arguments, **options))
 
     async def update_weights(self, info: Any, **options: object) -> object:
-        return await self._role.update_weights(info, self.handle.update_weights(info=info, **options))
-
-    async def save_model(self, rollout_id: int, force_sync: bool = False, save_subdir: None = None) -> None:
-        miles_prunes = self._role.args.keep_recent_checkpoints is not None
-        self._role.save_model(rollout_id, force_sync or miles_prunes)
-        if miles_prunes:  # It must not count the recovery checkpoints that this one replaces.
-            self._role.run.pruner.finish()
-
-    async def finalize_save(self, wait: bool) -> None:
-        self._role.saver.complete_pending()
+        return await self.role.update_weights(info, self.handle.update_weights(info=info, **options))
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self.handle, name)
 
         async def call() -> object:
-            with self._role.run.timed("offload") if name != "clear_memory" else contextlib.nullcontext():
-                return await self._role.call(method(), self._role.timeouts.checkpoint_s)
+            with self.role.run.timed("offload") if name != "clear_memory" else contextlib.nullcontext():
+                return await self.role.call(method(), self.role.timeouts.checkpoint_s)
 
         return call if name in ("onload", "offload", "offload_grad_buffer", "clear_memory") else method

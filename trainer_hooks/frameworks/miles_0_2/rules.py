@@ -6,6 +6,7 @@ from argparse import Namespace
 
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, ON_POLICY, ROLLOUTS, Rule, rules_for
+from trainer_hooks.frameworks.settings import Settings
 
 
 def _sends_adapter(args: Namespace) -> bool:
@@ -16,8 +17,16 @@ def _has_our_protocol(args: Namespace) -> bool:
     return str(view(args)["custom_weight_transfer_protocol_path"]).startswith(f"{__package__}.")
 
 
-NEEDS_OUR_CELLS = "it needs our own trainer cells, which only Miles v0.1.0 gets; leave it out"
-SEVERAL_CELLS = f"{CELLS} above 1"
+def _has_our_cells(args: Namespace) -> bool:
+    return not Settings(args).has_native_trainer
+
+
+def _injects_into_servers(args: Namespace) -> bool:
+    return any(":rollout:" in fault for fault in args.inject_fault)
+
+
+#: The script's own option for several of Miles' cells.
+MILES_CELLS = "--ft-components train"
 
 RULES: dict[str, list[Rule]] = {
     ROLLOUTS: [
@@ -44,20 +53,43 @@ RULES: dict[str, list[Rule]] = {
         Rule("--deploy-component", "the driver follows only the workers that it has started; use all", ("all",)),
         Rule("--custom-checkpointer-path", "the plugin's own takes its place; leave out one of the two"),
         Rule("--megatron-config", "the plugin would not know each trainer's options; give them on the command line"),
-        Rule("--num-critic-only-steps", "the plugin cannot resume those steps in this release; use Miles v0.1.0"),
         Rule("--multi-lora", "the plugin resumes only one adapter; train one at a time"),
         Rule(
             "--lora-rank", "a critic cannot resume beside an adapter; leave out one", when=lambda args: args.use_critic
         ),
-        *rules_for("--control-port --inject-fault --check-weights", NEEDS_OUR_CELLS),
-        Rule("--on-cell-failure wait", "Miles' own cells always continue; leave it out"),
+        Rule("--check-weights", "Miles sends the weights itself; use its --check-weight-update-equal"),
+        Rule("--inject-fault", "Miles starts the servers; kill a server's process instead", when=_injects_into_servers),
+        *(
+            Rule(flag, f"our cells {problem}; leave it out, or use one cell", when=_has_our_cells)
+            for flag, problem in {
+                "--lora-rank": "cannot train an adapter yet",
+                "--keep-old-actor": "keep the old policy of a retried rollout in its place",
+                "--rematerialize-param-from-master-weight": "need the host's copy of the weights to retry a step",
+                "--stream-optimizer-state-to-disk": "would overwrite each other's files, which no heal could copy",
+                "--enable-witness": "have their own audit",
+                "--enable-sample-ownership-checker": "have their own audit",
+                "--score-untrained-samples": "give the omitted samples to no rank",
+                "--use-output-store": "fetch all columns from Ray's object store",
+                "--multimodal-token-space-processing": "do not know the lengths of such samples",
+                "--delay-split-train-data-by-dp": "divide each batch themselves",
+                "--indep-dp": "replace those of Miles",
+            }.items()
+        ),
+        Rule(
+            "--update-weight-transfer-mode",
+            "any cell may have to send to any server; use broadcast, or one cell",
+            allowed=("broadcast", "broadcast_packed"),
+            when=lambda args: _has_our_cells(args) and not (args.colocate or _has_our_protocol(args)),
+        ),
         Rule(
             "--dist-ckpt-optim-fully-reshardable",
             "Megatron cannot load the precision-aware optimizer from such a checkpoint; leave it out",
-            when=lambda args: args.use_precision_aware_optimizer and not args.optimizer_cpu_offload,
+            when=lambda args: (
+                args.use_precision_aware_optimizer and not (args.optimizer_cpu_offload or _has_our_cells(args))
+            ),
         ),
     ],
-    SEVERAL_CELLS: [
+    MILES_CELLS: [
         Rule("--advantage-estimator ppo", "Miles' cells train no critic"),
         Rule("--lora-rank", "Miles cannot heal a cell that trains an adapter"),
         *rules_for("--calculate-per-token-loss --use-dynamic-global-batch-size", "Miles' cells do not support it"),

@@ -12,6 +12,8 @@ _MODEL = "miles.backends.megatron_utils.model"
 _COMMANDS = "miles.utils.external_utils.command_utils"
 _PLACEMENT = "miles.ray.placement_group"
 _MANAGER = "miles.utils.workers.ray_worker_manager"
+_CONVERSION = "miles.ray.rollout.train_data_conversion"
+_LOGS = "miles.backends.training_utils.metrics.log_utils"
 _BROADCAST = "miles.backends.training_utils.weight_update.protocols.broadcast"
 
 
@@ -64,12 +66,12 @@ class WorkerTargets(Targets):
     train_actor = Target(_ACTOR, "MegatronTrainRayActor._train_actor(rollout_id, rollout_data)", _LEAN)
     switch_model = Target(_ACTOR, "MegatronTrainRayActor._switch_model(target_tag)", _CELLS, _LEAN)
     compute_log_prob = Target(_ACTOR, "MegatronTrainRayActor._compute_log_prob(store_prefix)", _LEAN)
-    forward_only = Target(_ACTOR, "forward_only(data_iterator)", _EXACT)
+    forward_only = Target(_ACTOR, "forward_only(data_iterator)", _CELLS, _EXACT)
     train = Target(_ACTOR, "train(model, data_iterator)")
     train_one_step = Target(
-        _MODEL, "train_one_step(rollout_id, step_id, data_iterator, num_microbatches)", _LEAN, _EXACT
+        _MODEL, "train_one_step(rollout_id, step_id, data_iterator, num_microbatches)", _CELLS, _LEAN, _EXACT
     )
-    loss_function = Target(_MODEL, "loss_function(args, batch, logits)", _EXACT)
+    loss_function = Target(_MODEL, "loss_function(args, batch, logits)", _CELLS, _EXACT)
     get_log_probs = Target(
         _ACTOR, "get_log_probs_and_entropy(logits, args, unconcat_tokens, total_lengths, response_lengths)", _EXACT
     )
@@ -78,3 +80,26 @@ class WorkerTargets(Targets):
         _BROADCAST, "connect_rollout_engines_from_distributed(group_name, rollout_engines)", _CELLS
     )
     broadcast_weights = Target(_BROADCAST, "update_weights_from_distributed", _CELLS)
+
+    # Our cells
+    all_specs = Target("miles.ray.specs.entrypoint", "_compute_all_specs", _CELLS)
+    create_placements = Target(_PLACEMENT, "create_placement_groups", _CELLS)
+    split_batch = Target("miles.ray.rollout.rollout_executor", "split_train_data_by_dp(args, data)", _CELLS)
+    package_shards = Target(_CONVERSION, "_package_shards(args, data, partitions)", _CELLS)
+    read_shard = Target("miles.backends.training_utils.data.rollout", "process_rollout_data(dp_rank)", _CELLS)
+    new_process_group = Target("miles.utils.distributed_utils", "_new_process_group_helper", _CELLS)
+    finalize_model_grads = Target(_MODEL, "finalize_model_grads", _CELLS)
+    compute_advantages = Target(_ACTOR, "compute_advantages_and_returns", _CELLS)
+    reinforce_returns = Target(
+        "miles.backends.training_utils.loss.hub.advantages", "get_reinforce_plus_plus_returns(loss_masks)", _CELLS
+    )
+    named_weights = Target(_ACTOR, "named_params_and_buffers", _CELLS)
+    load_other_checkpoint = Target(_ACTOR, "load_checkpoint", _CELLS)
+    backups = Target(_ACTOR, "TensorBackuper.create", _CELLS)
+    log_rollout_data = Target(_ACTOR, "log_rollout_data(rollout_id, args, rollout_data)", _CELLS)
+    gather_log_data = Target(_LOGS, "gather_log_data", _CELLS)
+    metric_groups = Target(_LOGS, "MultiPGUtil", _CELLS)
+    whitening_group = Target("miles.utils.distributed_utils", "GeneralPGUtil", _CELLS)
+    colocated_protocol = Target(
+        "miles.backends.training_utils.weight_update.protocol_registry", "_COLOCATED_PROTOCOL_PATH", _CELLS
+    )

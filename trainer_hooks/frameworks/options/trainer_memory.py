@@ -28,7 +28,7 @@ def use_memory_hooks(args: Namespace) -> None:
     Raises:
         ConfigError: The run cannot use --low-memory-logprobs.
     """
-    if args.low_memory_logprobs and LOW_MEMORY not in adapter().native_features:
+    if args.low_memory_logprobs and not adapter().has_fused_logprobs:
         raise_if(rule_problems(args, LOW_MEMORY), LOW_MEMORY)
         add_init_hook(args, "trainer_hooks.frameworks.rank.low_memory.install")
     has_cells = args.num_trainer_cells is not None

@@ -168,8 +168,6 @@ class StatefulRank(SavingRank, CellRank):
             "sleeps": self.offloading.sleeps_after_heal,
         }
         state["backups"] = {tag: saved for tag, saved in self._backups().items() if self._unfinished or tag != "actor"}
-        if self.role == "actor":
-            state["weight_version"] = self.weight_updater.weight_version
         return state
 
     def heal_buffers(self) -> dict[str, Any]:
@@ -194,8 +192,6 @@ class StatefulRank(SavingRank, CellRank):
             self.weights_backuper.backup("actor")
         for tag, saved in state["backups"].items():
             self._load_backup(tag, saved)
-        if self.role == "actor":
-            self.weight_updater.weight_version = state["weight_version"]
 
     def memory_use(self) -> RankMemory:
         """Estimate the memory that this rank's training state needs."""

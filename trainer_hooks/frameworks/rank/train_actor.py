@@ -196,17 +196,17 @@ class FrameworkRank(StatefulRank):
     def _resuming(self, rollout_id: int) -> Iterator[None]:
         """Wrap a rollout's training, so that a retry continues after its committed steps without resetting the optimizer."""
         self._resumes_rollout = self.applied is not None and self.applied[0] == rollout_id
-        resets = view(self.args).reset_optimizer_states
-        self.args.reset_optimizer_states = resets and not self._resumes_rollout
         try:
-            with self._first_policy() if self._resumes_rollout and self.role == "actor" else contextlib.nullcontext():
+            with contextlib.ExitStack() as resumed:
+                if self._resumes_rollout:
+                    resumed.enter_context(self._without(["reset_optimizer_states"]))
+                if self._resumes_rollout and self.role == "actor":
+                    resumed.enter_context(self._first_policy())
                 yield
         except GroupError:  # The attempt may have stopped while the reference model computed logprobs.
             if self.role == "actor" and self._active_model_tag != "actor":
                 self._switch_model("actor")
             raise
-        finally:
-            self.args.reset_optimizer_states = resets
 
     def new_backups(self, weights: Callable[[], object]) -> Any:
         """Return the framework's store of named copies of `weights()`."""
