@@ -105,3 +105,9 @@ def _heal_cells_on_the_cpu(transfer: Any) -> None:
 
     cpu = torch.device("cpu")
     _stand_in(transfer, "_create_transport", lambda cells, limit: transfer.PGTransport(cells.group, limit, cpu))
+
+
+@wrapt.when_imported("miles.utils.env_report.collector")
+def _list_no_packages(collector: Any) -> None:
+    """The environment has no pip, so every process would spend seconds on the packages of another Python."""
+    _stand_in(collector, "_collect_pip_info", lambda environment: collector._PipInfo(probed=False))

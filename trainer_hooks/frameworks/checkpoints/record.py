@@ -23,6 +23,7 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.state import named_tensors, raw_tensor
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.background import shards_of
+from trainer_hooks.frameworks.checkpoints.checked_saves import check_saves
 from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices
 from trainer_hooks.frameworks.credentials import filter_checkpoints
@@ -62,7 +63,9 @@ class CheckpointRecord:
         """Patch the framework's functions that load and save the trained model."""
         targets = adapter().targets
         get_args = targets.get_args.get()
-        filter_checkpoints()  # A role's own options can replace the init hook that does this.
+        # Without cells, these two are init hooks, which a role's own options can replace.
+        filter_checkpoints()
+        check_saves()
 
         @targets.save_checkpoint.wrapper()
         def save_with_record(

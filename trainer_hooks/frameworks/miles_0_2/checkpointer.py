@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
 import shutil
 import sys
 import time
@@ -33,6 +34,7 @@ from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.miles_0_2.cells import CellsHandle, MilesCells, take_over_trainers
 from trainer_hooks.frameworks.miles_0_2.engines import InferenceHandle, servers, watch_servers
 from trainer_hooks.frameworks.miles_0_2.role import Role, TrainerHandle, batches
+from trainer_hooks.frameworks.miles_0_2.specs import change_specs
 from trainer_hooks.frameworks.miles_0_2.store import stored_batches
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched
@@ -58,11 +60,8 @@ def follow_run(args: Namespace) -> None:
         (WorkerTargets.create_controller, {"worker_class": f"{__package__}.controller.DiagnosingController"}),
         (WorkerTargets.create_executor, {"worker_class": f"{__package__}.executor.RolloutExecutorWithPositions"}),
     ):
-
-        def create(config: object, create: Any = target.get(), fields: Any = fields) -> object:  # noqa: B008
-            return create(config).model_copy(update=fields)
-
-        target.replace(staticmethod(create), reason="Let the driver save through these workers, and learn of errors.")
+        reason = "Let the driver save through these workers, and learn of errors."
+        change_specs(target, operator.methodcaller("model_copy", update=fields), reason)
 
     @WorkerTargets.trainer_handle.wrapper()
     def logged_trainer(original: Original, config: Any, *, trainer_id: str, **options: object) -> object:

@@ -20,6 +20,7 @@ from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.miles_0_2.options import engine_command
+from trainer_hooks.frameworks.miles_0_2.specs import change_specs
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.miles_0_2.workers import Handle, Pool, ask_manager, checks, last_output, watched
 from trainer_hooks.frameworks.options.args import wants_megatron
@@ -64,15 +65,17 @@ def _pass_token(command: str, token: str) -> None:
 def use_our_servers(args: Namespace) -> None:
     """Make Miles start Megatron servers. Call this in the driver, which may choose its admin token later."""
     watch_servers(args)
-    create = WorkerTargets.create_engines.get()
 
     def with_command(spec: Any) -> MegatronEngineSpec:
         meta = spec.partial_static_meta
         meta = meta.model_copy(update={"values": meta.values | {_TOKEN: admin_token() or meta.values[_TOKEN]}})
         return MegatronEngineSpec(**dict(spec) | {"partial_static_meta": meta}, server_command=server_command(args))
 
-    replacement = staticmethod(lambda config: list(map(with_command, create(config))))
-    WorkerTargets.create_engines.replace(replacement, reason="Start Megatron servers instead of SGLang.")
+    change_specs(
+        WorkerTargets.create_engines,
+        lambda specs: list(map(with_command, specs)),
+        "Start Megatron servers instead of SGLang.",
+    )
 
 
 def watch_servers(args: Namespace) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.miles_0_2.batch_faults import MEDIA_ROWS, SPLIT_EPISODES
 from trainer_hooks.frameworks.miles_0_2.routers import DROPPED_FIELDS
+from trainer_hooks.frameworks.miles_0_2.specs import change_specs
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.inherited_faults import (
@@ -34,15 +35,16 @@ def sum_value_bias_gradients(args: Namespace) -> None:
 
 def use_restoring_ranks(args: Namespace) -> None:
     """Make Miles start the train actor of `offloading.py` in place of its own."""
-    create = WorkerTargets.create_ranks.get()
 
-    def create_restoring(config: object) -> object:
-        spec = create(config)
+    def restoring(spec: Any) -> object:
         is_usual_actor = spec.worker_class.endswith(".MegatronTrainRayActor")
-        restoring = {"worker_class": f"{__package__}.offloading.RestoringRank"}
-        return spec.model_copy(update=restoring) if is_usual_actor else spec
+        return (
+            spec.model_copy(update={"worker_class": f"{__package__}.offloading.RestoringRank"})
+            if is_usual_actor
+            else spec
+        )
 
-    WorkerTargets.create_ranks.replace(staticmethod(create_restoring), reason="Restore the weights in each wake-up.")
+    change_specs(WorkerTargets.create_ranks, restoring, "Restore the weights in each wake-up.")
 
 
 def count_shared_adapters_once(args: Namespace) -> None:

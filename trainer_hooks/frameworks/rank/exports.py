@@ -52,11 +52,10 @@ def _publish(staging: Path, folder: Path) -> None:
         return
     names = {path.name for path in staging.iterdir()}
     outdated = names | {path.name for path in folder.glob("model*.safetensors*")}
-    for path in (folder / name for name in sorted(outdated, key=_is_mark, reverse=True)):
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink(missing_ok=True)
+    # Renaming is instant, whereas a kill during the deletion of a large model would leave neither export.
+    (replaced := staging / "replaced").mkdir()
+    for name in sorted(filter(lambda name: os.path.lexists(folder / name), outdated), key=_is_mark, reverse=True):
+        (folder / name).rename(replaced / name)
     for name in sorted(names, key=_is_mark):
         (staging / name).rename(folder / name)
 

@@ -10,8 +10,8 @@ from trainer_hooks.cells.ranks.undefined_weights import check_model
 from trainer_hooks.frameworks.adapter import adapter
 
 
-def install(args: Namespace) -> None:
-    """Make each save of this train actor raise UndefinedWeights before it writes anything. This is an init hook."""
+def check_saves(args: Namespace | None = None) -> None:
+    """Make each save of this train actor raise UndefinedWeights before it writes anything."""
 
     @adapter().targets.save.wrapper()
     def check_and_save(original: Original, *arguments: object, **options: object) -> object:
