@@ -37,8 +37,10 @@ AUXILIARY = ("--moe-router-load-balancing-type", "aux_loss", "--moe-aux-loss-coe
 @cache
 def one_rank(directory: Path, more: tuple[str, ...], rollouts: int) -> tuple[Weights, Weights]:
     """Return the weights before and after training without cells."""
+    # Miles loads nothing here, and the initial values of its experts depend on the layout.
+    size = 2 if IS_MILES and "--expert-model-parallel-size" in more else 1
     with Harness(directory, *more) as host:
-        start, end = train(host, 1, rollouts)
+        start, end = train(host, size, rollouts)
     return start, end
 
 
@@ -366,7 +368,7 @@ def test_moe_experts_train_in_cells(
 ) -> None:
     run = train_in_cells(experts, tmp_path, *more, cells=cells, size=size, faults=faults)
     check(run, cells, dead=len(faults))
-    assert off(run, experts, more) < TOLERANCE
+    assert off(run, experts, more) < (TOLERANCE if faults else 1e-5)
 
 
 @slime

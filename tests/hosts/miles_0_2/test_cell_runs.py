@@ -1,9 +1,22 @@
 """Two of our cells in Miles' own script. On synthetic samples, they must train the weights of Miles alone."""
 
+import json
+
+import httpx
 import pytest
 from experiment import COLOCATED, QUICK, SYNTHETIC
 from framework_runs import LIMIT_S
-from test_whole_runs import ROLLOUTS, SERVERS, STOPPED, TRAIN_ONLY, check_norms, check_weights, endings
+from test_whole_runs import (
+    ROLLOUTS,
+    SERVERS,
+    STOPPED,
+    TRAIN_ONLY,
+    check_norms,
+    check_weights,
+    endings,
+    servers,
+    workers,
+)
 
 from trainer_hooks.audit import audit
 
@@ -57,5 +70,42 @@ def test_a_run_with_a_critic_resumes_across_changes_of_the_cell_count(experiment
     run.launch("")
     assert deaths(run) == [("critic", 1), ("actor", 0)] and endings(run) == [("stopped", 0), ("stopped", 4)]
     run.check_nothing_is_lost(ROLLOUTS - 1)
+    expected = alone(ppo, "--no-offload-train")  # Miles alone would save an offloaded actor without its weights.
     for suffix in ("", "_critic"):
-        check_weights(f"{run.saves}{suffix}", f"{alone(ppo)}{suffix}", atol=1e-6)
+        check_weights(f"{run.saves}{suffix}", f"{expected}{suffix}", atol=1e-6)
+
+
+@pytest.mark.slow
+def test_a_lost_gpu_restarts_a_colocated_run_without_losing_a_rollout(experiment, alone):
+    """A rank and the server on its GPU die together, and the other cell saves."""
+    run = experiment(SYNTHETIC, COLOCATED, MOVING, "--no-warm-spares", gpus=2)
+    with run.launched(TWO), run.held_in(3) as wait:
+        wait()
+        servers(run)[0].kill()
+        workers(run, "CellActor")[0].kill()
+        run.until(lambda: endings(run))
+    assert endings(run) == [("restarting", 2)]
+    run.check_nothing_is_lost(ROLLOUTS - 1)
+    check_weights(run.saves, alone(MOVING), atol=1e-6)
+
+
+@pytest.mark.slow
+def test_train_async_generates_while_the_cells_train_and_gets_a_dead_server_replaced(experiment):
+    run = experiment(SERVERS, QUICK, "--custom-rm-path experiment.reward --num-rollout 200", gpus=2)
+    run._command[3] = run._command[3].with_name("train_async.py")
+    with run.launched(f"{TWO} --control-port 0 --save-interval 2 --save-engine-weights-interval 2", STOPPED):
+        run.until(lambda: len(run.events("committed")) > 4)
+        control = json.loads((run.run / "control.json").read_text())
+        status = httpx.get(f"{control['url']}/status", trust_env=False).json()
+        assert [cell["state"] for cell in status["trainer"]] == ["ready", "ready"]
+        servers(run)[0].kill()
+        run.until_replaced(updates=2)
+        run.stop()
+    assert deaths(run) == [("rollout", 0)] and len(run.events("run_started")) == 1
+    run.check_nothing_is_lost(run.events()[-1]["saved"])
+    assert list(run.saves.glob("iter_0000001/*/.complete")), "the first cell has exported what it has sent"
+    seq = {
+        kind: {event["rollout_id"]: event.seq for event in run.events(kind)}
+        for kind in ("generation_began", "committed")
+    }
+    assert all(seq["generation_began"][rollout + 1] < seq["committed"][rollout] for rollout in range(2))

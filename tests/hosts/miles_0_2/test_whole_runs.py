@@ -180,7 +180,7 @@ def test_a_colocated_critic_resumes_after_a_stop(experiment, alone):
     assert "Changes" not in run.plan()
     run.check_nothing_is_lost(ROLLOUTS - 1)
     for suffix in ("", "_critic"):
-        check_weights(f"{run.saves}{suffix}", f"{alone('--advantage-estimator ppo')}{suffix}")
+        check_weights(f"{run.saves}{suffix}", f"{alone('--advantage-estimator ppo --no-offload-train')}{suffix}")
 
 
 @pytest.mark.slow
