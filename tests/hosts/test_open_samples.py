@@ -191,10 +191,10 @@ def test_saving_neither_copies_the_replayed_experts_nor_waits_for_the_disk(start
     for sample in samples:
         experts = np.full((500, 48, 8), sample.index, np.int32)
         sample.rollout_routed_experts = torch.from_numpy(experts) if no_gpu.FRAMEWORK == "slime" else experts
-    write, disk = open_samples._write, threading.Event()
+    write, disk = open_samples.write_open_samples, threading.Event()
     with monkeypatch.context() as patched:
         patched.setattr(
-            open_samples, "_write", lambda *given: ("samples" not in given[1] or disk.wait(60)) and write(*given)
+            open_samples, "write_open_samples", lambda *given: ("samples" not in given[1] or disk.wait(60)) and write(*given)
         )
         tracemalloc.start()
         run.source.save(0)

@@ -39,13 +39,17 @@ def export_model(checkpoint: Path, base_model: str | None, directory: Path) -> s
 def _adapter_for(checkpoint: Path, options: Namespace) -> Adapter:
     """Return the installed adapter that matches a checkpoint, because releases lay out some models differently."""
     for framework in dict.fromkeys(name for name, *_ in release_folders()):
-        if importlib.util.find_spec(framework) and (installed := installed_adapter(framework)).saved_mark in options:
+        if importlib.util.find_spec(framework) and _has_written(installed := installed_adapter(framework), options):
             return installed
     adapters = (adapter_of(*release) for release in release_folders())
-    releases = " or ".join(adapter.release for adapter in adapters if adapter.saved_mark in options)
+    releases = " or ".join(adapter.release for adapter in adapters if _has_written(adapter, options))
     if not releases:
         raise ValueError(f"no supported release of a framework has written {checkpoint}; use its own converter")
     raise ValueError(f"converting {checkpoint} needs {releases}; run this command in the run's own environment")
+
+
+def _has_written(adapter: Adapter, options: Namespace) -> bool:
+    return any(mark in options for mark in adapter.saved_mark.split())
 
 
 def _explained(adapter: Adapter, converted: Tensors) -> Tensors:

@@ -1,4 +1,4 @@
-"""Recognize a dataset position that `train_async.py` of slime v0.3.1 has saved in a run without trainer cells.
+"""Recognize a dataset position that `train_async.py` of slime v0.3.1 or Miles v0.1.0 has saved in a run without trainer cells.
 
 That script saved the position after the next rollout had drawn its prompts. A checkpoint does not name its script, so
 this compares the groups that were drawn with those that its rollouts needed.
@@ -23,13 +23,15 @@ def groups_drawn_ahead(
     is_current = getattr(saved, "num_trainer_cells", None) or saved.colocate or rollout + 1 == saved.num_rollout
     if is_current or saved.dynamic_sampling_filter_path or saved.partial_rollout or not saved.prompt_data:
         return {}
+    if getattr(saved, "fully_async", False):  # Its groups finish in any order.
+        return {}
     draw, size, end = saved.over_sampling_batch_size, saved.n_samples_per_prompt, position["sample_group_index"]
     surplus, rest = divmod(end - (rollout + 1) * draw, draw)
     # Each earlier resume has skipped one draw. A larger batch in the past or a custom function could also explain that.
     trained_samples = checkpoint.get("opt_param_scheduler", {}).get("num_steps")
     has_kept_batch_size = trained_samples == (rollout + 1) * saved.rollout_batch_size * size
     draws_once = saved.rollout_function_path.endswith(
-        (".rollout.sglang_rollout.generate_rollout", ".rollout.sft_rollout.generate_rollout")
+        (".rollout.sglang_rollout.generate_rollout", ".rollout.sft_rollout.generate_rollout", ".InferenceRolloutFn")
     )
     if rest or not (surplus == 1 or (surplus > 1 and has_kept_batch_size and draws_once)):
         return {}

@@ -19,11 +19,11 @@ _GENERATION = (
     "sglang_context_length", "use_rollout_routing_replay", "use_rollout_indexer_replay", "use_opd",
     "opd_log_prob_top_k", "opd_top_k_strategy", "custom_generate_function_path", "partial_rollout",
     "mask_offpolicy_in_partial_rollout", "fully_async", "rollout_ignore_eos", "use_score_centering",
-    "score_centering_top_k",
+    "score_centering_top_k", "use_sampling_support_replay", "rollout_top_logprobs_num",
 )  # fmt: skip
 _REWARDS = ("rm_type", "custom_rm_path", "group_rm", "reward_key", "rollout_sample_hook_path")
 #: The options that no sample can have had whose digest lacks them.
-_ADDED_OFF = ("rollout_ignore_eos", "use_score_centering")
+_ADDED_OFF = ("rollout_ignore_eos", "use_score_centering", "use_sampling_support_replay", "rollout_top_logprobs_num")
 #: The values of an option that is off, as JSON text.
 _OFF = ("false", "0", "[]")
 

@@ -19,7 +19,7 @@ from trainer_hooks.frameworks.checkpoints.directories import (
     holds_adapter,
     open_samples_file,
     path_of,
-    position_file,
+    saved_position,
     refresh,
 )
 
@@ -46,7 +46,7 @@ def damage_of_position(directory: str, rollout: int) -> list[str]:
     """Describe each damaged file of a dataset position. The caller decides whether the position may be missing."""
     found: list[str] = []
     with contextlib.suppress(OSError):
-        found += _cut_archive(position_file(directory, rollout))
+        found += _cut_archive(saved_position(directory, rollout))
         if _last_bytes(file := open_samples_file(directory, rollout), 1) != pickle.STOP:
             found.append(f"{file} is cut short")
     return found

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from megatron_rollout.runtime.directories import write_atomically
 from megatron_rollout.runtime.threads import in_daemon_thread, wait_until
 from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.migrations.position_folders import flat_position
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.
 TRACKER = "latest_checkpointed_iteration.txt"
@@ -56,6 +57,12 @@ def path_of(directory: str, rollout: int) -> Path:
 def position_file(directory: str, rollout_id: int) -> Path:
     """Return the file in which the frameworks' own data sources save their position in the dataset."""
     return Path(directory, adapter().position_file.format(rollout_id))
+
+
+def saved_position(directory: str, rollout_id: int) -> Path:
+    """Return the file from which a launch loads that position. An earlier release may have saved it elsewhere."""
+    present, former = position_file(directory, rollout_id), flat_position(directory, rollout_id)
+    return former if os.path.exists(former) and not os.path.exists(present) else present
 
 
 def open_samples_file(directory: str, rollout_id: int | None) -> Path:

@@ -18,7 +18,7 @@ from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import directories, load_options
 from trainer_hooks.frameworks.checkpoints.damage import damage_of_checkpoint, damage_of_position
 from trainer_hooks.frameworks.checkpoints.destinations import check_destinations
-from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
+from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, saved_position
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
@@ -133,7 +133,7 @@ def has_lost_position(args: Namespace, positions: str | None, checkpoints: Itera
         positions: The directory of the dataset position.
         checkpoints: The directories of the roles' checkpoints of `rollout`. None stands for a role without one.
     """
-    if not reads_stock_position(args) or position_file(positions or "", rollout).exists():
+    if not reads_stock_position(args) or saved_position(positions or "", rollout).exists():
         return False
     saved = (saved_options(directory, rollout) for directory in filter(None, checkpoints))
     return any(getattr(options, "rollout_global_dataset", True) for options in saved)
@@ -242,7 +242,7 @@ def _continue_log(args: Namespace, history: History) -> Start:
     sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
     position_dir = _position_directory(args, roles, sources, history, rollout)
     if view(args).save and has_lost_position(args, position_dir, sources.values(), rollout):
-        file = position_file(position_dir or "", rollout)
+        file = saved_position(position_dir or "", rollout)
         problem = f"the dataset position {file} is missing, so the run would repeat its prompts from the first"
         advice = "Restore that file; the folder rollout/ must move with the checkpoints"
         raise ConfigError([f"{prefix}: {problem}. {advice}. {remedy}"])
@@ -344,7 +344,7 @@ def _position_directory(
     for name in ("load", "save"):  # The position may have been moved together with the checkpoints.
         if any(is_same_directory(sources[role], view(role_args)[name]) for role, role_args in roles.items()):
             candidates.insert(0, options[name])
-    with_file = (path for path in candidates if path and position_file(path, rollout).exists())
+    with_file = (path for path in candidates if path and saved_position(path, rollout).exists())
     return next(with_file, None) or next(filter(None, (*candidates, options.load)), None)
 
 

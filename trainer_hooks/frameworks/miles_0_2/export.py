@@ -24,6 +24,8 @@ def converted(options: Namespace, parameters: NamedTensors) -> NamedTensors:
     run = Namespace(backend=options, hf_checkpoint=Path(options.hf_checkpoint))
     model = type(load_hf_config(options.hf_checkpoint)).__name__
     for name, parameter in parameters:
+        if "ft_components" in options and "backend_name" not in options and ".linear_attn." in name:
+            raise ValueError("Miles v0.1.0 has stored its linear attention in another order; use release 0.8.0 with it")
         if not ModelCompanionInstallationUtils.is_companion_parameter(name):
             yield from convert_to_hf(run, model, f"module.module.{name}", parameter)
     if incomplete := pending_conversion_pieces():

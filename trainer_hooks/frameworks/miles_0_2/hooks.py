@@ -14,12 +14,16 @@ from miles.utils.args.schema import BaseConfig
 from miles.utils.env_report.redaction import redact_config_values
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints.directories import open_samples_file
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.open_samples import may_have_open_groups
 from trainer_hooks.frameworks.driver.sample_statistics import finite_means
 from trainer_hooks.frameworks.miles_0_2.batch_faults import refuse_split_episodes
 from trainer_hooks.frameworks.rollouts import eval_scores
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, load_function
+from trainer_hooks.migrations.position_folders import OPEN_SAMPLES
 
 #: Miles' option for each function of this module.
 HOOKS = {
@@ -27,6 +31,10 @@ HOOKS = {
     "custom_rollout_log_function_path": "log_rollout",
     "custom_eval_rollout_log_function_path": "log_evaluation",
 }
+_PLAIN_SOURCES = (
+    "miles.rollout.data_source.RolloutDataSource",
+    "miles.rollout.data_source.LegacyRolloutDataSourceWithBuffer",
+)
 #: In a train actor, all options of its role in one namespace. Its checkpoints hold them.
 rank_options = Namespace()
 #: In the rollout executor, the fields of `generation_ended` and `accepted` that the driver has not fetched, by rollout.
@@ -65,17 +73,34 @@ def our_hooks(args: Namespace, roles: Mapping[str, Namespace], config: Any) -> d
     names = list(compress(HOOKS, (starts_ranks, has_log or Settings(args).checks_segments, has_log)))
     if starts_ranks and any(names[0] in trainer.overrides for trainer in config.raw_megatron.trainers):
         raise ConfigError([f"--megatron-config replaces the plugin's {names[0]}; give yours on the command line"])
+    keeps_open_samples = _keeps_open_samples(args)
+    for role_args in roles.values() if keeps_open_samples else ():
+        Settings(role_args).given_data_source_path = args.data_source_path
     options = {role: plain(role_args) for role, role_args in roles.items()}
     hooks: dict[str, object] = {}
     for name in names:
         carried = PluginConfig(megatron_rollout_options=options, megatron_rollout_script_hook=dict(config)[name])
         hooks[name] = CustomFunctionConfig(path=f"{__name__}.{HOOKS[name]}", config=carried)
+    if keeps_open_samples:
+        carried = PluginConfig(megatron_rollout_options=options, megatron_rollout_script_hook=None)
+        path = f"{__package__}.data_source.SourceWithOpenSamples"
+        hooks["data_source_path"] = CustomFunctionConfig(path=path, config=carried)
     if has_log:
         hooks["custom_checkpointer_path"] = CustomFunctionConfig(path=f"{__package__}.checkpointer.RunCheckpointer")
     return hooks
 
 
-def _options(given: Any, role: str = "actor") -> Namespace:
+def _keeps_open_samples(args: Namespace) -> bool:
+    """Return whether the run needs our data source. Raise ConfigError if its own would skip saved open groups."""
+    if args.data_source_path in _PLAIN_SOURCES:
+        return may_have_open_groups(args, [f"rollout/*/data_source/{OPEN_SAMPLES}"])
+    if args.load and (file := open_samples_file(args.load, loaded_rollout(args))).exists():
+        problem = f"{args.data_source_path} cannot take back the drawn and untrained prompts in {file}"
+        raise ConfigError([f"{problem}. Resume with Miles' default data source, or delete that file to skip them"])
+    return False
+
+
+def all_options(given: Any, role: str = "actor") -> Namespace:
     """Return all options, given the view that Miles passes to a hook. That view decides where it has the option."""
     own = {name: value for name, value in flattened_config(given).items() if name not in PluginConfig.model_fields}
     return Namespace(**given.megatron_rollout_options[role] | own)
@@ -94,14 +119,14 @@ def options_of_rank() -> Namespace:
 def start_rank(given: Any) -> None:
     """Call the script's own init hook, and then ours."""
     _call_script_hook(given)
-    vars(rank_options).update(vars(_options(given, given.trainer_role)))
+    vars(rank_options).update(vars(all_options(given, given.trainer_role)))
     for path in Settings(rank_options).init_hooks:
         load_function(path)(rank_options)
 
 
 def log_rollout(rollout_id: int, given: Any, samples: list[Any], metrics: object, seconds: float) -> bool:
     """Check a rollout's episodes, and report it in a run with an event log."""
-    args = _options(given)
+    args = all_options(given)
     if Settings(args).checks_segments:
         refuse_split_episodes(args, samples)
     if args.num_trainer_cells is not None:
@@ -122,7 +147,7 @@ def _report_rollout(args: Namespace, rollout_id: int, samples: list[Any], second
 
 def log_evaluation(rollout_id: int, given: Any, datasets: Mapping[str, Any], metrics: object) -> bool:
     """Keep an evaluation's scores for the event log."""
-    eval_scores.log_evaluation(rollout_id, _options(given), datasets, metrics)
+    eval_scores.log_evaluation(rollout_id, all_options(given), datasets, metrics)
     return _call_script_hook(given, [rollout_id], [datasets, metrics])
 
 
