@@ -194,7 +194,9 @@ def test_saving_neither_copies_the_replayed_experts_nor_waits_for_the_disk(start
     write, disk = open_samples.write_open_samples, threading.Event()
     with monkeypatch.context() as patched:
         patched.setattr(
-            open_samples, "write_open_samples", lambda *given: ("samples" not in given[1] or disk.wait(60)) and write(*given)
+            open_samples,
+            "write_open_samples",
+            lambda *given: ("samples" not in given[1] or disk.wait(60)) and write(*given),
         )
         tracemalloc.start()
         run.source.save(0)

@@ -15,18 +15,19 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.compare import cli
 from trainer_hooks.compare.planning import comparison_of
 from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.settings import load_function
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime", "miles-v0.2.1")
 
 SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-gpus-per-node 8 --rollout-num-gpus 32
     --rollout-num-gpus-per-engine 4 --sglang-enable-dp-attention --sglang-dp-size 2 --sglang-mem-fraction-static 0.7
     --sglang-max-total-tokens 64k --router-cache-threshold 0.6 --rollout-temperature 0.8 --rollout-batch-size 4
     --over-sampling-batch-size 8 --sglang-server-concurrency 64 --num-gpus-per-node 8
     --tensor-model-parallel-size 2 --pipeline-model-parallel-size 2"""
-ROUTING = {"slime": "--router-policy manual", "miles": "--use-session-server"}
+ROUTING = {"slime": "--router-policy manual", "miles": "--sglang-router-policy manual"}
 #: What only training needs, or says where a server is.
 SERVER_OWN = """random_seed host port nccl_port dist_init_addr base_gpu_id enable_memory_saver
-    enable_draft_weights_cpu_backup"""
+    enable_draft_weights_cpu_backup gated_launch_port"""
 ROUTER_OWN = """host port prometheus_host prometheus_port worker_urls log_level request_timeout_secs
     disable_circuit_breaker disable_health_check"""
 
@@ -43,26 +44,35 @@ def record(job, directory, more):
     (directory / "rollout_data").mkdir()
     samples = [dict(group_index=group, tokens=[3, 4, 5 + group], response_length=1) for group in range(4)]
     torch.save({"samples": samples}, directory / "rollout_data/0.pt")
-    log = framework_module("utils.misc").load_function(args.custom_rollout_log_function_path)
-    return log(0, args, [], None, 12.5)
+    hook = args.custom_rollout_log_function_path
+    if FRAMEWORK == "miles":
+        args = framework_module("utils.args.custom_view").compute_custom_function_config(args, hook)
+    return load_function(hook)(0, args, [], None, 12.5)
 
 
 def differences(job, more, server_words, router_words):
     """Return the fields in which these command lines differ from what the framework makes of the script."""
+    from sglang.srt.server_args import ServerArgs
     from sglang_router.launch_router import RouterArgs, parse_router_args
 
     args = parsed(job, more)
     engine = framework_module("backends.sglang_utils.sglang_engine")
     place = dict(dist_init_addr="127.0.0.1:1", nccl_port=2, host="127.0.0.1", port=3, base_gpu_id=0)
-    theirs = engine._compute_server_args(args, 0, **place)[0]
-    engine.ServerArgs.add_cli_args(parser := argparse.ArgumentParser())
+    if FRAMEWORK == "miles":
+        place |= dict(node_rank=0, reachable_host="127.0.0.1", tp_size=4, pp_size=1, gated_launch_port=4, random_seed=1)
+        unset = "disaggregation_bootstrap_port engine_info_bootstrap_port sglang_overrides num_gpus_per_engine"
+        theirs = engine._compute_server_args(args, **place, **dict.fromkeys(unset.split()))
+        routing = argparse.Namespace(**{f"router_{name}": value for name, value in args.router_args.items()})
+    else:
+        theirs, routing = engine._compute_server_args(args, 0, **place)[0], args
+    ServerArgs.add_cli_args(parser := argparse.ArgumentParser())
     ours = vars(parser.parse_args(server_words))
     for short, long in (("tp", "tensor"), ("pp", "pipeline"), ("dp", "data"), ("ep", "expert")):
         ours.setdefault(f"{short}_size", ours.get(f"{long}_parallel_size"))
     names = (theirs.keys() & ours.keys()) - set(SERVER_OWN.split())
     assert len(names) > 200
     found = {name: (ours[name], theirs[name]) for name in names if ours[name] != theirs[name]}
-    theirs = dataclasses.asdict(RouterArgs.from_cli_args(args, use_router_prefix=True))
+    theirs = dataclasses.asdict(RouterArgs.from_cli_args(routing, use_router_prefix=True))
     theirs["policy"] = vars(args).get("sglang_router_policy") or theirs["policy"]
     ours = dataclasses.asdict(parse_router_args(router_words))
     names = theirs.keys() - set(ROUTER_OWN.split())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -72,6 +73,18 @@ def test_the_server_accepts_the_command_line_from_miles(experts: Path, more: str
 
 def test_a_server_gets_the_chat_template_of_sessions(dense: Path) -> None:
     assert "<|im_start|>" in alone(started, dense, "--use-session-server --tito-model qwen3")["settings"].chat_template
+
+
+def router_command(job: Path, more: str) -> str:
+    specs = framework_module("ray.specs.entrypoint").compute_specs(parsed(job, more))
+    spec = next(spec for spec in specs if spec.name == "inference-router-0")
+    addresses = dict.fromkeys(("primary", "prometheus"), SimpleNamespace(host="127.0.0.1", port=1))
+    return str(spec.launch_command(SimpleNamespace(args=spec.args, self_addrs=addresses)))
+
+
+def test_sglang_router_retries_for_longer_and_miles_router_gets_no_token(dense: Path) -> None:
+    assert alone(router_command, dense, "").endswith("--retry-max-retries 12 --retry-max-backoff-ms 1000")
+    assert "would lend it" in alone(refusal, parsed, dense, "--use-miles-router --rollout-http-token auto")
 
 
 def test_unsupported_server_options_are_rejected_in_one_error(dense: Path, tmp_path: Path) -> None:

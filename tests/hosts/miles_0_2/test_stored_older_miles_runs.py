@@ -4,7 +4,6 @@ import asyncio
 import functools
 import pickle
 import shutil
-import sys
 import tarfile
 from itertools import chain
 from pathlib import Path
@@ -17,6 +16,7 @@ from experiment import Experiment, weights
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks
 from installed_framework import start
+from miles_configs import configuration
 from safetensors.torch import load_file
 from scripts import alone
 from stored_framework_runs import STOPPED_RUN, STORED
@@ -26,9 +26,7 @@ from tests.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options
 from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.export.framework import export_model
-from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
-from trainer_hooks.frameworks.launcher.launch import install
 
 pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(2 * LIMIT_S)]
 STATE = ("param", "exp_avg", "exp_avg_sq")
@@ -143,14 +141,7 @@ def parsed(job, save, more):
     given = f"""--prompt-data {fake_rollouts.write_prompts(job / "letters.jsonl")} --custom-rm-path fake_rollouts.reward
         --num-rollout 50 --rollout-shuffle --rollout-stop </é> --rollout-skip-special-tokens --save {save}
         --save-interval 1 --sglang-enable-deterministic-inference {more}"""
-    parser = framework_module("utils.arguments")
-    script = "train_async.py" if "--fully-async" in more else "train.py"
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(sys, "argv", [script, *options(job, *live_options(job), *given.split(), generates=True)])
-        patched.setattr(parser, "parse_args", parser.parse_args)
-        install(installed_adapter("miles"))
-        config = parser.parse_args()
-    return config.model_copy(update={"sglang_router_ip": "127.0.0.1", "sglang_router_port": 3})
+    return configuration(job, given).model_copy(update={"sglang_router_ip": "127.0.0.1", "sglang_router_port": 3})
 
 
 @pytest.fixture
@@ -159,11 +150,15 @@ def resume(dense, tmp_path_factory, monkeypatch):
     from trainer_hooks.frameworks.miles_0_2.executor import RolloutExecutorWithPositions
 
     miles = framework_module("ray.rollout.rollout_executor")
-    for module in map(framework_module, ("rollout.sglang_rollout", "rollout.inference_rollout.inference_rollout_common")):
+    for module in map(
+        framework_module, ("rollout.sglang_rollout", "rollout.inference_rollout.inference_rollout_common")
+    ):
         monkeypatch.setattr(module, "load_tokenizer", lambda *_, **__: fake_rollouts.Bytes())
     generation = framework_module("rollout.sglang_rollout")
     monkeypatch.setattr(httpx.AsyncHTTPTransport, "handle_async_request", fake_rollouts.Servers().answer)
-    monkeypatch.setattr(framework_module("utils.http_utils"), "_rollout_client", lambda: httpx.AsyncClient(trust_env=False))
+    monkeypatch.setattr(
+        framework_module("utils.http_utils"), "_rollout_client", lambda: httpx.AsyncClient(trust_env=False)
+    )
     save = tmp_path_factory.getbasetemp() / "with_open_samples"  # The launcher looks for such files.
     (save / "rollout").mkdir(parents=True, exist_ok=True)
     (save / "rollout/open_samples_0.pickle").touch()
@@ -241,5 +236,7 @@ def test_miles_continues_the_stored_partial_responses(resume, tmp_path):
     assert continued
     for sample in continued:
         sample.validate()
-        assert sample.rollout_log_probs[: stored[sample.index].response_length] == stored[sample.index].rollout_log_probs
+        assert (
+            sample.rollout_log_probs[: stored[sample.index].response_length] == stored[sample.index].rollout_log_probs
+        )
         assert sample.to_dict()["tokens"] and sample.spec_info.spec_accept_rate == 0

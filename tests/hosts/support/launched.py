@@ -1,5 +1,6 @@
 """Run a framework through the real launcher, and check what it trained on."""
 
+import os
 import random
 from pathlib import Path
 
@@ -7,6 +8,9 @@ import httpx
 import torch
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
+
+from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 PROTECTED = f"--rollout-http-token auto --custom-rm-path {__name__}.reward_if_protected"
 
@@ -18,10 +22,11 @@ async def reward_if_protected(args, sample):
             listed = await client.get(f"http://{args.sglang_router_ip}:{args.sglang_router_port}/workers")
             url = listed.json()["workers"][0]["url"]
             assert (await client.get(f"{url}/model_info")).status_code == 401
-            token = {"Authorization": f"Bearer {args.rollout_http_token}"}
+            secret = os.environ[TOKEN_VARIABLE] if FRAMEWORK == "miles" else args.rollout_http_token
+            token = {"Authorization": f"Bearer {secret}"}
             assert (await client.get(f"{url}/model_info", headers=token)).status_code == 200
         await framework_module("utils.http_utils").post(f"{url}/abort_request", {"rid": "none"}, max_retries=1)
-        Path(args.prompt_data).with_name("protected").touch()
+        Path(args.prompt_data).with_name("protected").write_text(secret)
     return random.random()
 
 

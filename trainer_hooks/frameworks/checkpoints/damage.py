@@ -19,8 +19,8 @@ from trainer_hooks.frameworks.checkpoints.directories import (
     holds_adapter,
     open_samples_file,
     path_of,
-    saved_position,
     refresh,
+    saved_position,
 )
 
 #: torch's list of the byte ranges in which the shards hold each tensor.

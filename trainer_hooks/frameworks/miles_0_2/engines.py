@@ -13,24 +13,24 @@ from typing import Any, ClassVar
 
 from miles.ray.specs.inference import POOL_CATEGORY_INFERENCE_ENGINE, InferenceEngineSpec
 
-from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE
+from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
 from megatron_rollout.patches import Original
 from trainer_hooks.cells.supervision.cell import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
-from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.miles_0_2.options import engine_command
+from trainer_hooks.frameworks.miles_0_2.rollouts.clients import retry_requests, send_token
 from trainer_hooks.frameworks.miles_0_2.specs import change_specs
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.miles_0_2.workers import Handle, Pool, ask_manager, checks, last_output, watched
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.pinger import Pinger
-from trainer_hooks.frameworks.servers.process import check_backend, server_command
+from trainer_hooks.frameworks.servers.process import check_backend, server_command, token_variables
 from trainer_hooks.frameworks.servers.states import Silence
 
-#: The entry of a server's description from which Miles' clients take the admin token. Miles does not log it.
-_TOKEN = "sglang_admin_api_key"
+#: The variable for each entry of a server's description from which Miles' clients take a token. Miles logs neither.
+_TOKENS = {"sglang_api_key": TOKEN_VARIABLE, "sglang_admin_api_key": ADMIN_TOKEN_VARIABLE}
 _MOVES = ("offload", "offload_kv", "offload_weights", "onload", "onload_kv", "onload_weights")
 _WAITS = ("init", "prepare_rollout", "prepare_eval", "pause_generation", "continue_generation", "flush_cache")
 
@@ -45,30 +45,33 @@ class MegatronEngineSpec(InferenceEngineSpec):
     server_command: list[str]
 
     def launch_command(self, ctx: object) -> str:
-        if token := self.partial_static_meta.values[_TOKEN]:
-            _pass_token(shlex.join(self.server_command), token)
+        for entry, variable in _TOKENS.items():
+            if token := self.partial_static_meta.values[entry]:
+                _pass_token(shlex.join(self.server_command), variable, token)
         return engine_command(super().launch_command, self.server_command, ctx)
 
 
 @functools.cache
-def _pass_token(command: str, token: str) -> None:
+def _pass_token(command: str, variable: str, token: str) -> None:
     """In the worker manager, give the token to the servers. Ray would log the variables that a specification names."""
 
     @WorkerTargets.call_worker.wrapper()
     def run_with_token(original: Original, worker: object, method: str, /, **options: Any) -> None:
-        """Put the admin token into a server's environment."""
+        """Put a token into a server's environment."""
         if command in options.get("cmd", ""):
-            options["envs"] = options["envs"] | {ADMIN_TOKEN_VARIABLE: token}
+            options["envs"] = options["envs"] | {variable: token}
         original(worker, method, **options)
 
 
 def use_our_servers(args: Namespace) -> None:
     """Make Miles start Megatron servers. Call this in the driver, which may choose its admin token later."""
     watch_servers(args)
+    send_token(args)
 
     def with_command(spec: Any) -> MegatronEngineSpec:
         meta = spec.partial_static_meta
-        meta = meta.model_copy(update={"values": meta.values | {_TOKEN: admin_token() or meta.values[_TOKEN]}})
+        tokens = {entry: token_variables(args).get(name, meta.values[entry]) for entry, name in _TOKENS.items()}
+        meta = meta.model_copy(update={"values": meta.values | tokens})
         return MegatronEngineSpec(**dict(spec) | {"partial_static_meta": meta}, server_command=server_command(args))
 
     change_specs(
@@ -83,6 +86,7 @@ def watch_servers(args: Namespace) -> None:
     if "servers" in checks:
         return
     checks["servers"] = functools.partial(_check_servers, args)
+    retry_requests(args)
 
     @WorkerTargets.start_workers.wrapper()
     def start_and_look(original: Original, *arguments: object, **options: object) -> object:

@@ -22,6 +22,7 @@ from trainer_hooks.frameworks.miles_0_2.batch_faults import refuse_split_episode
 from trainer_hooks.frameworks.rollouts import eval_scores
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
+from trainer_hooks.frameworks.rollouts.run_settings import add_settings
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, load_function
 from trainer_hooks.migrations.position_folders import OPEN_SAMPLES
 
@@ -63,14 +64,15 @@ def plain(args: Namespace) -> dict[str, Any]:
             values[name] = json.loads(json.dumps(value))
         except TypeError:  # Miles' own objects
             continue
-    return dict(redact_config_values(values)) | {SETTINGS: vars(args)[SETTINGS]}
+    return dict(redact_config_values(values)) | {SETTINGS: vars(args)[SETTINGS], "rollout_http_token": None}
 
 
 def our_hooks(args: Namespace, roles: Mapping[str, Namespace], config: Any) -> dict[str, object]:
     """Return the fields of Miles' configuration that make it call the functions that this launch needs."""
     has_log = args.num_trainer_cells is not None and not args.debug_rollout_only
     starts_ranks = has_log or (bool(Settings(args).init_hooks) and args.train_backend == "megatron")
-    names = list(compress(HOOKS, (starts_ranks, has_log or Settings(args).checks_segments, has_log)))
+    logs_rollouts = has_log or Settings(args).checks_segments or Settings(args).recorded_options
+    names = list(compress(HOOKS, (starts_ranks, logs_rollouts, has_log)))
     if starts_ranks and any(names[0] in trainer.overrides for trainer in config.raw_megatron.trainers):
         raise ConfigError([f"--megatron-config replaces the plugin's {names[0]}; give yours on the command line"])
     keeps_open_samples = _keeps_open_samples(args)
@@ -83,7 +85,7 @@ def our_hooks(args: Namespace, roles: Mapping[str, Namespace], config: Any) -> d
         hooks[name] = CustomFunctionConfig(path=f"{__name__}.{HOOKS[name]}", config=carried)
     if keeps_open_samples:
         carried = PluginConfig(megatron_rollout_options=options, megatron_rollout_script_hook=None)
-        path = f"{__package__}.data_source.SourceWithOpenSamples"
+        path = f"{__package__}.rollouts.data_source.SourceWithOpenSamples"
         hooks["data_source_path"] = CustomFunctionConfig(path=path, config=carried)
     if has_log:
         hooks["custom_checkpointer_path"] = CustomFunctionConfig(path=f"{__package__}.checkpointer.RunCheckpointer")
@@ -124,9 +126,11 @@ def start_rank(given: Any) -> None:
         load_function(path)(rank_options)
 
 
-def log_rollout(rollout_id: int, given: Any, samples: list[Any], metrics: object, seconds: float) -> bool:
-    """Check a rollout's episodes, and report it in a run with an event log."""
+def log_rollout(rollout_id: int, given: Any, samples: list[Any], metrics: Any, seconds: float) -> bool:
+    """Add the settings to a rollout's dump, check its episodes, and report it in a run with an event log."""
     args = all_options(given)
+    if Settings(args).recorded_options:
+        add_settings(args, rollout_id, metrics, seconds)
     if Settings(args).checks_segments:
         refuse_split_episodes(args, samples)
     if args.num_trainer_cells is not None:

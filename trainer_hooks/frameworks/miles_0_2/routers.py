@@ -54,6 +54,7 @@ def _scores_teachers_tokens(args: Namespace) -> bool:
 
 
 DROPPED_FIELDS = (
+    _dropped_field("--use-session-server", "return_meta_info", "None", lambda args: args.use_session_server),
     _dropped_field(
         "--opd-topk-per-position",
         "token_ids_logprob_positions",

@@ -113,7 +113,14 @@ def record_settings(args: argparse.Namespace, parsers: Iterable[argparse.Argumen
 def log_rollout(
     rollout_id: int, args: argparse.Namespace, samples: object, metrics: Mapping[str, Any] | None, seconds: float
 ) -> bool:
-    """Add the settings to the dump that the rollout manager has just written. Then call the script's own function."""
+    """Add the settings to a rollout's dump, and then call the script's own function."""
+    add_settings(args, rollout_id, metrics, seconds)
+    path = Settings(args).given_rollout_log_function_path
+    return bool(path and load_function(path)(rollout_id, args, samples, metrics, seconds))
+
+
+def add_settings(args: argparse.Namespace, rollout_id: int, metrics: Mapping[str, Any] | None, seconds: float) -> None:
+    """Add the settings to the dump that the framework has just written."""
     dump = Path(view(args).save_debug_rollout_data.format(rollout_id=rollout_id))
     with optional_file(dump.with_name("the settings for compare")):
         saved = {
@@ -125,8 +132,6 @@ def log_rollout(
             "options": Settings(args).recorded_options,
         }
         add_comment(dump, json.dumps({COMMENT_KEY: saved}))
-    path = Settings(args).given_rollout_log_function_path
-    return bool(path and load_function(path)(rollout_id, args, samples, metrics, seconds))
 
 
 def _may_wait(args: argparse.Namespace) -> bool:

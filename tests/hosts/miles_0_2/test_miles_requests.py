@@ -1,19 +1,22 @@
-"""Test every call of the engine client of Miles v0.2.1, and whole runs of v0.1.0."""
+"""Test every call of Miles' engine client, and a whole run whose calls need a token."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import zipfile
 from pathlib import Path
 
 import httpx
 import pytest
 import torch
 from framework_modules import framework_module
-from framework_runs import LIMIT_S, PYTHON, running, versions
+from framework_runs import LIMIT_S, PYTHON, running
+from launched import PROTECTED
 from moe_job import make_moe_job
 
 from tests.chaos.testbed.train_host import servers
+from trainer_hooks.compare.recording import read_recording
 
 # The expected errors of rejected calls. The first four are unsupported, and the others have no sender here.
 REFUSED = {
@@ -62,28 +65,22 @@ def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     assert all(REFUSED[name] in said[name] for name in said), said
 
 
-@pytest.mark.only("miles-v0.1.0")
+@pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_a_fully_asynchronous_run_generates_through_its_updates(tmp_path: Path) -> None:
-    options = f"""--script train_async.py --fully-async --max-weight-staleness 1 --num-rollout 5
-        --rollout-python {PYTHON} --save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"""
-    with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
-        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
-    samples = torch.load(tmp_path / "4.pt", weights_only=False)["samples"]
-    assert len(samples) == 16 and all(len(s["rollout_log_probs"]) == s["response_length"] for s in samples)
-    assert min(map(int, set.union(*map(versions, samples)))) > 1
-
-
-@pytest.mark.only("miles-v0.1.0")
-@pytest.mark.timeout(LIMIT_S + 60)
-def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_with_a_token_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Enable Miles' --ci-test assertions on experts, logprobs and versions."""
     monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # This is the fraction of tokens whose experts may differ.
     # The trainer and the servers start from different weights.
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay --global-batch-size 16
-        --ci-test --ci-disable-weight-update-checker --save-debug-train-data {tmp_path}/{{rollout_id}}.trained"""
+        --ci-test --ci-disable-weight-update-checker --save-debug-train-data {tmp_path}/{{rollout_id}}.trained
+        --save-debug-rollout-data {tmp_path}/{{rollout_id}}.dump --save {tmp_path}/save --save-interval 2 {PROTECTED}"""
     with running(make_moe_job(tmp_path / "job", rollouts=0), log := tmp_path / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     for rollout in range(2):
         data = torch.load(tmp_path / f"{rollout}.trained", weights_only=False)["rollout_data"]
         assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().max() < 1e-4
+    with zipfile.ZipFile(tmp_path / "1.dump") as dump:
+        assert b"--use-rollout-routing-replay" in dump.comment
+    assert len(read_recording(tmp_path / "1.dump").episodes) == 16
+    token = (tmp_path / "job/protected").read_bytes()
+    assert [file.name for file in tmp_path.rglob("*") if file.is_file() and token in file.read_bytes()] == ["protected"]

@@ -5,6 +5,7 @@ import os
 import httpx
 import pytest
 import torch
+from experiment import QUICK
 from framework_runs import LIMIT_S, PYTHON, running
 from server_deaths import kill_a_server, pause_for_the_death
 from test_agents import TEMPLATE, TOOL
@@ -46,7 +47,7 @@ def use_bytes(path):
     tokenizer.save(str(path))
 
 
-@pytest.mark.only("miles-v0.1.0")
+@pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypatch):
     output, saved, log = tmp_path / "run", tmp_path / "rollouts", tmp_path / "log"
@@ -54,9 +55,9 @@ def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypa
     job = make_job(tmp_path / "job", characters="".join(sorted(ByteLevel.alphabet())), chat_template=TEMPLATE)
     use_bytes(job / "hf/tokenizer.json")
     options = f"""--num-rollout 2 --num-trainer-cells 1 --rollout-python {PYTHON} --output-dir {output}
-        --use-miles-router --use-session-server --custom-agent-function-path {__name__}.agent
+        --use-session-server --custom-agent-function-mode inline --custom-agent-function-path {__name__}.agent
         --custom-generate-function-path miles.rollout.generate_hub.agentic_tool_call.generate
-        --custom-rm-path {__name__}.reward --rollout-max-response-len 100
+        --custom-rm-path {__name__}.reward --rollout-max-response-len 100 {QUICK}
         --save-debug-rollout-data {saved}/{{rollout_id}}.pt --save {tmp_path}/checkpoints --save-interval 2"""
     with running(job, log, *options.split()) as run:
         check_servers_refuse_strangers(run, log, saved, output)
