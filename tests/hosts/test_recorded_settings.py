@@ -20,14 +20,17 @@ from trainer_hooks.frameworks.settings import load_function
 pytestmark = pytest.mark.only("slime", "miles-v0.2.1")
 
 SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-gpus-per-node 8 --rollout-num-gpus 32
-    --rollout-num-gpus-per-engine 4 --sglang-enable-dp-attention --sglang-dp-size 2 --sglang-mem-fraction-static 0.7
+    --rollout-num-gpus-per-engine 4 --sglang-mem-fraction-static 0.7
     --sglang-max-total-tokens 64k --router-cache-threshold 0.6 --rollout-temperature 0.8 --rollout-batch-size 4
     --over-sampling-batch-size 8 --sglang-server-concurrency 64 --num-gpus-per-node 8
     --tensor-model-parallel-size 2 --pipeline-model-parallel-size 2"""
-ROUTING = {"slime": "--router-policy manual", "miles": "--sglang-router-policy manual"}
-#: What only training needs, or says where a server is.
+ROUTING = {
+    "slime": "--router-policy manual --sglang-enable-dp-attention --sglang-dp-size 2",
+    "miles": "--sglang-router-policy manual --sglang-attn-dp-size 2",
+}
+#: What only training needs, or says where a server is. The last is for DeepSeek-V4.1, which our engine does not serve.
 SERVER_OWN = """random_seed host port nccl_port dist_init_addr base_gpu_id enable_memory_saver
-    enable_draft_weights_cpu_backup gated_launch_port"""
+    enable_draft_weights_cpu_backup gated_launch_port device enable_decoder_swa_bounded_replay"""
 ROUTER_OWN = """host port prometheus_host prometheus_port worker_urls log_level request_timeout_secs
     disable_circuit_breaker disable_health_check"""
 
@@ -35,7 +38,10 @@ ROUTER_OWN = """host port prometheus_host prometheus_port worker_urls log_level 
 def parsed(job, more):
     sys.argv = ["train.py", *options(job, *live_options(job), *SCRIPT.split(), *more.split(), generates=True)]
     install(scripts.ADAPTER)
-    return framework_module("utils.arguments").parse_args()
+    try:
+        return framework_module("utils.arguments").parse_args()
+    except SystemExit as end:  # The pool would wait for a process that exits.
+        raise ValueError(f"the parser has exited with {end}") from None
 
 
 def record(job, directory, more):

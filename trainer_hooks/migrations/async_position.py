@@ -1,4 +1,4 @@
-"""Recognize a dataset position that `train_async.py` of slime v0.3.1 or Miles v0.1.0 has saved in a run without trainer cells.
+"""Recognize a dataset position that `train_async.py` of slime v0.3.1 or Miles v0.1.0 has saved without trainer cells.
 
 That script saved the position after the next rollout had drawn its prompts. A checkpoint does not name its script, so
 this compares the groups that were drawn with those that its rollouts needed.

@@ -211,12 +211,9 @@ def problems_in_cells(**others) -> list[str]:
     [
         (dict(num_trainer_cells=0), "--num-trainer-cells must be >= 1, got 0"),
         (dict(num_trainer_cells=3), "--num-trainer-cells 3: 16 GPUs of the actor .* do not make 3 cells"),
-        (dict(tensor_model_parallel_size=8), "do not make 4 cells of a multiple of 8 ranks"),
+        (dict(tensor_model_parallel_size=8), "do not make 4 cells of a multiple of 8 GPUs"),
         (dict(use_critic=True, critic_num_nodes=1, critic_num_gpus_per_node=2), "2 GPUs of the critic .* 4 cells"),
-        (
-            dict(colocate=True, rollout_num_gpus_per_engine=8),
-            "--rollout-num-gpus-per-engine 8: with --colocate an engine",
-        ),
+        (dict(colocate=True, rollout_num_gpus_per_engine=8), "server's size = 8.* --rollout-num-gpus-per-engine 4,"),
         (dict(num_trainer_cells=1, tensor_model_parallel_size=32), "^the parallel sizes do not fit: 16 GPUs .* of 32"),
         (dict(num_trainer_cells=1, colocate=True, rollout_num_gpus_per_engine=32), "the 16 GPUs of the trainer$"),
         (dict(release_train=True), "--release-train: trainer cells keep their processes"),

@@ -166,7 +166,8 @@ def resume(dense, tmp_path_factory, monkeypatch):
     def resume(directory, rollout, more):
         monkeypatch.setattr(type(generation.GenerateState), "_instances", {})
         executor = object.__new__(RolloutExecutorWithPositions)
-        executor.args = args = parsed(dense, save, more).model_copy(update={"save": str(directory)})
+        args = framework_module("utils.args.runtime").RolloutConfig.slice_from(parsed(dense, save, more))
+        executor.args = args.model_copy(update={"save": str(directory)})
         source_options = miles.compute_custom_function_config(args, args.data_source_path)
         executor.data_source = miles.load_function(args.data_source_path)(source_options)
         executor.data_source.args.save = str(directory)

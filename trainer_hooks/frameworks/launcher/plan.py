@@ -16,6 +16,7 @@ from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
 from trainer_hooks.frameworks.launcher.changes import changed_options, check_finished
+from trainer_hooks.frameworks.launcher.memory_estimate import describe_memory
 from trainer_hooks.frameworks.launcher.next_rate import next_rate
 from trainer_hooks.frameworks.launcher.origin import check_origin
 from trainer_hooks.frameworks.launcher.run_dir import Command
@@ -55,7 +56,7 @@ class Plan:
             choose_reference(args, start)
 
     def describe(self, args: Namespace) -> str:
-        """Return the plan of a launch with these options, in at most 15 lines."""
+        """Return the plan of a launch with these options, in at most 16 lines."""
         lines = [f"  {f'{title}:':<21}{text}" for title, text in self._rows(args, self._start)]
         return "\n".join([f"The plan of this launch, with megatron-rollout {__version__} and {self.version}:", *lines])
 
@@ -72,6 +73,8 @@ class Plan:
         if self._rate:
             yield "Next learning rate", self._rate
         yield "Trains", _trains(args, start, has_cells)
+        if has_cells and (memory := describe_memory(args)):
+            yield "Memory", memory
         yield "Saves", _saves(args, start, has_cells)
         if has_cells:
             yield "Recovery saves", _feature(self.no_recovery_saves) or _recovery_interval(args)

@@ -34,6 +34,7 @@ TRUST_STEP = "--trust-training-step"
 
 #: The --sglang-* options that the frameworks read themselves.
 _READ_BY_FRAMEWORKS = ("config", "python-executable", "server-concurrency", "router-")
+_SERVER_SIZES = ("rollout_num_gpus_per_engine", "sglang_ep_size", "sglang_dp_size", "sglang_attn_dp_size")
 _MAY_ASK_FOR_CELLS = (CELLS, "--ft-components")
 
 
@@ -108,36 +109,65 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     return parser
 
 
-def smallest_cell(args: argparse.Namespace) -> int:
-    """Return the number of ranks in one model replica."""
+def _cell_factors(args: argparse.Namespace) -> dict[str, int]:
+    """Return the numbers of GPUs that must each divide a cell, by their descriptions."""
     options = view(args)
-    tp = options.tensor_model_parallel_size or 1
-    experts = (options.expert_model_parallel_size or 1) * (options.expert_tensor_parallel_size or tp)
-    stage = math.lcm(tp * (options.context_parallel_size or 1), experts)
-    return stage * int(options.pipeline_model_parallel_size or 1)
+    kinds = ("tensor_model", "pipeline_model", "expert_model", "context")
+    tp, pp, ep, cp = (options[f"{kind}_parallel_size"] or 1 for kind in kinds)
+    etp, server = options.expert_tensor_parallel_size or tp, options.rollout_num_gpus_per_engine or 1
+    factors = {f"TP {tp} x CP {cp} x PP {pp}": tp * cp * pp}
+    if (ep, etp) != (1, tp):
+        factors[f"EP {ep} x expert TP {etp} x PP {pp}"] = ep * etp * pp
+    if options.colocate:
+        factors["a colocated server's size"] = server
+    return factors
+
+
+def smallest_cell(args: argparse.Namespace, **changes: object) -> int:
+    """Return the GPUs of the smallest cell, with `changes` to the options. With `colocate=False`, it is one replica."""
+    return math.lcm(*_cell_factors(argparse.Namespace(**vars(args) | changes)).values())
+
+
+def _layout_problem(args: argparse.Namespace, role: str) -> str:
+    """Return why a role's GPUs do not make the cells, with the changes after which they would, or ""."""
+    cells, smallest, options = args.num_trainer_cells, smallest_cell(args), view(args)
+    gpus = getattr(args, f"{role}_num_nodes") * getattr(args, f"{role}_num_gpus_per_node")
+    if gpus % (cells * smallest) == 0:
+        return ""
+    if cells == 1 and gpus % smallest_cell(args, colocate=False) == 0:  # A single cell may come from --run-dir.
+        server = f"--rollout-num-gpus-per-engine {options.rollout_num_gpus_per_engine}"
+        return f"{server}: with --colocate an engine's size must divide the {gpus} GPUs of the trainer"
+    remedies = [f"{math.ceil(gpus / (cells * smallest)) * cells * smallest} GPUs"]
+    if gpus % cells == 0 and (changes := _smaller_groups(args, gpus // cells)):
+        remedies.append(" with ".join(f"--{name.replace('_', '-')} {size}" for name, size in changes.items()))
+    if counts := [count for count in range(1, cells) if gpus % (count * smallest) == 0]:
+        remedies.append(f"{CELLS} {counts[-1]}")
+    given = f"{gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node)"
+    problem = f"{CELLS} {cells}: {given} do not make {cells} cells of"
+    if cells == 1:
+        problem = f"the parallel sizes do not fit: {given} are not"
+    factors = " and ".join(f"{name} = {size}" for name, size in _cell_factors(args).items())
+    return f"{problem} a multiple of {smallest} GPUs, which follows from {factors}. Use {', or '.join(remedies)}"
+
+
+def _smaller_groups(args: argparse.Namespace, gpus: int) -> dict[str, int]:
+    """Return the smaller sizes of EP and of the colocated servers with which a cell can have `gpus`, if there are any."""
+    options = view(args)
+    ep = options.expert_model_parallel_size or 1
+    for smaller in (size for size in range(ep, 0, -1) if ep % size == 0):
+        if gpus % smallest_cell(args, colocate=False, expert_model_parallel_size=smaller) == 0:
+            sizes = {"expert_model_parallel_size": smaller}
+            for name in _SERVER_SIZES if options.colocate else ():
+                sizes[name] = math.gcd(options[name] or 1, gpus)
+            return {name: size for name, size in sizes.items() if size != (options[name] or 1)}
+    return {}
 
 
 def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option that trainer cells do not support."""
-    cells = args.num_trainer_cells
-    ranks = smallest_cell(args)
     if problems := out_of_range(add_launcher_arguments(argparse.ArgumentParser()), args):
         return problems
-    for role in roles(args):
-        gpus = getattr(args, f"{role}_num_nodes") * getattr(args, f"{role}_num_gpus_per_node")
-        if gpus % cells or (gpus // cells) % ranks:
-            given = f"{gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node)"
-            size = f"a multiple of {ranks} ranks (TP x PP x CP, EP x ETP x PP)"
-            problems.append(
-                f"{CELLS} {cells}: {given} do not make {cells} cells of {size}"
-                if cells > 1  # A single cell may come from --run-dir.
-                else f"the parallel sizes do not fit: {given} are not {size}"
-            )
-    options = view(args)
-    engine, gpus = options.rollout_num_gpus_per_engine or 1, options.actor_num_nodes * options.actor_num_gpus_per_node
-    if options.colocate and not problems and gpus // cells % engine:
-        whole = f"the {gpus // cells} GPUs of {'one trainer cell' if cells > 1 else 'the trainer'}"
-        problems.append(f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine's size must divide {whole}")
+    problems = list(dict.fromkeys(filter(None, (_layout_problem(args, role) for role in roles(args)))))
     of_roles = (problem for options in options_by_role(args).values() for problem in rule_problems(options, CELLS))
     return problems + list(dict.fromkeys(of_roles))
 
