@@ -32,7 +32,9 @@ def test_a_refusal_has_the_factors_and_the_remedies():
 
 
 def test_every_remedy_is_accepted(monkeypatch):
-    monkeypatch.setattr("trainer_hooks.frameworks.options.args.add_launcher_arguments", lambda parser: parser)  # It is slow.
+    monkeypatch.setattr(
+        "trainer_hooks.frameworks.options.args.add_launcher_arguments", lambda parser: parser
+    )  # It is slow.
     choices = dict(
         num_trainer_cells=(2, 3, 4),
         actor_num_gpus_per_node=(8, 24),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import os
 import shlex
 import sys
@@ -20,6 +21,8 @@ from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.targets import Feature
+
+logger = logging.getLogger(__name__)
 
 
 class MilesAdapter(Adapter):
@@ -60,6 +63,17 @@ class MilesAdapter(Adapter):
     def evaluates_at_start(self, args: Namespace) -> bool:
         return os.path.basename(sys.argv[0]) == "train.py" and not args.skip_eval_before_train
 
+    def dump_omits_prefill_graphs(self, offloads: bool, is_colocated: bool) -> bool:
+        return is_colocated
+
+    def check_recording(self, args: Namespace, typed_options: Mapping[str, object]) -> None:
+        is_colocated = view(args).colocate or "--colocate" in typed_options
+        if is_colocated and view(args).debug_rollout_only and "--rollout-num-gpus" in typed_options:
+            logger.warning(
+                "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. To record "
+                "the colocated run's load, leave out --rollout-num-gpus."
+            )
+
     def has_own_router(self, args: Namespace) -> bool:
         router = view(args)["router"]  # v0.2.1 stores --use-miles-router as `--router miles`.
         return bool(view(args)["use_miles_router"]) or getattr(router, "value", router) == "miles"
@@ -69,15 +83,14 @@ class _WorkerAdapter(MilesAdapter):
     release = "Miles v0.2.1"
     tested_commits = ("cacb3cc0c2837ad42cfec4e327e8d39a51050b24",)
     evaluates_last_rollout = True
-    saved_mark = "backend_name"
+    saved_mark = "backend_name ft_components"  # Miles v0.1.0 has saved the second.
     saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
     targets = WorkerTargets
     rules = RULES
     faults = FAULTS
     refusals = {
         Feature.AHEAD: "Miles v0.2.1 has its own way to run ahead, which is train_async.py with --fully-async",
-        Feature.DUMP_SETTINGS: "the dumps of Miles v0.2.1 hold no settings",
-        Feature.OPEN_SAMPLES: "Miles v0.2.1 saves its open samples itself",
+        Feature.OPEN_SAMPLES: "Miles v0.2.1 gets its data source with the hooks",
         Feature.START_CHECK: "the driver checks each worker as it calls it",
     }
     derived_options = ("run_uuid", "requested_load", "api_server_port", "save_debug_event_data")
@@ -136,8 +149,8 @@ class _WorkerAdapter(MilesAdapter):
 
     def rollout_problems(self, args: Namespace) -> list[str]:
         problems = problems_with(args, lambda args: args.sglang.models)
-        if token_of(args):
-            problems.append("--rollout-http-token: Miles v0.2.1 cannot send it; use Miles v0.1.0 or leave it out")
+        if token_of(args) and self.has_own_router(args):
+            problems.append("--rollout-http-token: Miles' own router would lend it to every caller; leave it out")
         return problems
 
     def use_servers(self, args: Namespace) -> None:

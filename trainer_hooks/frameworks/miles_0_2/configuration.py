@@ -26,6 +26,7 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.evaluation import give_schedule
 from trainer_hooks.frameworks.miles_0_2 import hooks
 from trainer_hooks.frameworks.miles_0_2.debug_log import debug_log_of
+from trainer_hooks.frameworks.miles_0_2.executor import load_former_positions
 from trainer_hooks.frameworks.miles_0_2.features import select_features, wants_our_cells
 from trainer_hooks.frameworks.miles_0_2.options import read_with
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
@@ -89,6 +90,8 @@ def final_config(args: Namespace, parsed: Parsed) -> Any:
     if args.num_trainer_cells is not None and args.output_dir:
         for role, role_args in roles.items():
             load_own_checkpoint(role_args, role)
+    if args.num_trainer_cells is None or args.debug_rollout_only:
+        load_former_positions(args)
     config = parsed.config
     if changes := _changes(roles["actor"], parsed):
         with contextlib.redirect_stdout(io.StringIO()), contextlib.ExitStack() as quiet:  # The first parse has said it.

@@ -6,12 +6,8 @@ import logging
 import math
 from argparse import Namespace
 from collections.abc import Iterator
-from pathlib import Path
 
-from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.miles_0_2.rules import MILES_CELLS
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.servers.port_claims import hold_free_port
@@ -21,7 +17,6 @@ logger = logging.getLogger(__name__)
 
 _PROTOCOLS = {"broadcast": "BroadcastToLiveServers", "broadcast_packed": "PackedBroadcastToLiveServers"}
 _OF_SERVERS = ["rollout", "weight_update"]
-_FORMER_POSITION = "rollout/global_dataset_state_dict_{}.pt"
 
 
 def wants_our_cells(given: Namespace) -> bool:
@@ -32,7 +27,6 @@ def wants_our_cells(given: Namespace) -> bool:
 
 def select_features(args: Namespace, has_our_cells: bool) -> None:
     """Change the options that Miles is about to validate. Raise ConfigError for what it would refuse only later."""
-    _refuse_former_checkpoint(args)
     if args.skip_zero_advantages:
         raise_if([f"Miles v0.2.1 omits those samples itself where that is safe; use {LEAN}, or leave it out"], SKIP)
     if args.low_memory_logprobs and not args.no_low_memory_logprobs:
@@ -81,17 +75,3 @@ def _problems_of_miles_cells(args: Namespace) -> Iterator[str]:
         yield f"Miles' cells take one optimizer step per rollout; use --global-batch-size {samples}"
     if not args.use_dynamic_batch_size:
         yield "the live cells must be able to divide any batch; add --use-dynamic-batch-size and --max-tokens-per-gpu"
-
-
-def _refuse_former_checkpoint(args: Namespace) -> None:
-    """Raise ConfigError for a resume from a checkpoint of Miles v0.1.0, whose dataset position v0.2.1 cannot read."""
-    resumes = not view(args).finetune and args.start_rollout_id != 0
-    for directory in filter(None, [args.load] * resumes + [args.save] * bool(args.num_trainer_cells)):
-        rollout = view(args).ckpt_step or tracked(directory)
-        if (
-            Path(directory, _FORMER_POSITION.format(rollout)).exists()
-            and not Path(directory, f"rollout/{rollout}").exists()
-        ):
-            problem = f"Miles v0.1.0 has saved {directory}, and v0.2.1 cannot read its dataset position"
-            remedy = "To continue the run, run the same command with Miles v0.1.0 (`git checkout v0.1.0`, or its image)"
-            raise ConfigError([f"{problem}. {remedy}"])

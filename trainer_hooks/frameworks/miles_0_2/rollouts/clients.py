@@ -15,6 +15,7 @@ from pydantic import Field
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.auth import authorize_rollout_functions, token_of, with_token
+from trainer_hooks.frameworks.miles_0_2.specs import change_specs
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.servers.router import extend_retries
 
@@ -42,14 +43,15 @@ def retry_requests(args: Namespace) -> None:
     extend_retries(args)
     flags = ["--retry-max-retries", str(args.router_retry_max_retries)]
     flags += ["--retry-max-backoff-ms", str(args.router_retry_max_backoff_ms)]
-    routers, sessions = WorkerTargets.create_routers.get(), WorkerTargets.create_sessions.get()
-    WorkerTargets.create_routers.replace(
-        staticmethod(lambda config: [RetryingRouterSpec(**dict(spec), retry_flags=flags) for spec in routers(config)]),
-        reason="A router sends a dead server's requests to the others.",
+    change_specs(
+        WorkerTargets.create_routers,
+        lambda specs: [RetryingRouterSpec(**dict(spec), retry_flags=flags) for spec in specs],
+        "A router sends a dead server's requests to the others.",
     )
-    WorkerTargets.create_sessions.replace(
-        staticmethod(lambda config: RetryingSessionsSpec(**dict(sessions(config)))),
-        reason="A server's death must not end an agent's episode.",
+    change_specs(
+        WorkerTargets.create_sessions,
+        lambda spec: RetryingSessionsSpec(**dict(spec)),
+        "A server's death must not end an agent's episode.",
     )
 
 
@@ -80,14 +82,7 @@ class ExecutorWithTokenSpec(RolloutExecutorSpec):
 
 def send_token(args: Namespace) -> None:
     """Give --rollout-http-token to the callers that do not take it from a server's description. Call this in the driver."""
-    if (token := token_of(args)) is None:
-        return
-    for target, spec_class in (
-        (WorkerTargets.create_inference_controller, ControllerWithTokenSpec),
-        (WorkerTargets.create_executor, ExecutorWithTokenSpec),
-    ):
-
-        def create(config: object, create: Any = target.get(), spec_class: Any = spec_class) -> object:  # noqa: B008
-            return spec_class(**dict(create(config)), token=token)
-
-        target.replace(staticmethod(create), reason="Send --rollout-http-token.")
+    if token := token_of(args):
+        controller, executor = WorkerTargets.create_inference_controller, WorkerTargets.create_executor
+        change_specs(controller, lambda spec: ControllerWithTokenSpec(**dict(spec), token=token), "Send the token.")
+        change_specs(executor, lambda spec: ExecutorWithTokenSpec(**dict(spec), token=token), "Send the token.")
