@@ -68,7 +68,7 @@ class Adapter:
     against_low_memory_default = ""
     #: Whether the script evaluates after its last rollout, whatever the interval.
     evaluates_last_rollout = False
-    #: Among the options in a checkpoint: one that no release with another conversion has, and the base model's path.
+    #: Among the options in a checkpoint: the names of which any marks it as this framework's, and the base model's path.
     saved_mark: str
     saved_base_option = "hf_checkpoint"
 

@@ -2,13 +2,11 @@
 
 import importlib
 import sys
-import tarfile
 from fnmatch import fnmatch
 
 import pytest
 from installed_framework import start
 from scripts import alone
-from stored_framework_runs import STORED
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
@@ -84,24 +82,6 @@ def test_only_the_user_and_miles_checkers_get_its_debug_log(words, tmp_path, lin
 )
 def test_a_refusal_names_the_remedy(words, line, remedy):
     assert remedy in alone(start, words(line)).error
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "--run-dir DIR/run",
-        "--run-dir DIR/branch --from DIR/run",
-        "--run-dir DIR/branch --from DIR/run:2",
-        "--load DIR/run/checkpoints",
-        "--num-trainer-cells 1 --output-dir DIR/run --save DIR/run/checkpoints",
-    ],
-)
-def test_a_run_that_was_stored_with_the_former_miles_is_sent_to_that_release(words, tmp_path, line):
-    with tarfile.open(STORED / "51cce94c-miles-run.tar.xz") as tar:
-        tar.extractall(tmp_path, filter="data")
-    before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-    assert "run the same command with Miles v0.1.0" in alone(start, words(line)).error
-    assert {path: path.read_bytes() for path in before} == before
 
 
 def unknown_options_of_rules(words):

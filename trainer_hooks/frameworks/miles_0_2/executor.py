@@ -1,4 +1,4 @@
-"""Miles' rollout executor in a run with an event log, or with an earlier release's dataset position. Its worker manager imports this class by name."""
+"""Miles' rollout executor, which saves positions early and loads older ones. Its worker manager imports it by name."""
 
 from __future__ import annotations
 
