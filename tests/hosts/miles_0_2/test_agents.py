@@ -82,8 +82,9 @@ async def agent(base_url: str, prompt: str, request_kwargs: dict[str, Any], **_:
     return {"messages": len(messages)}
 
 
-async def reward(args: Any, sample: Any, **_: Any) -> float:
-    return float("42" in sample.response)
+async def reward(args: Any, sample: Any, **_: Any) -> object:
+    """The second version of sessions passes a list of samples."""
+    return [await reward(args, each) for each in sample] if isinstance(sample, list) else float("42" in sample.response)
 
 
 def learn(checkpoint: Path) -> tuple[list[int], torch.Tensor]:

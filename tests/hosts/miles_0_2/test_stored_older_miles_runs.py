@@ -48,15 +48,15 @@ def contents(directory):
 
 
 def save_first_state(args, rollout_id, step_id, model, optimizer, scheduler):
-    """Save the weights by name, and the optimizer's state in the order of its buffer, before the launch's first step."""
+    """Save the weights by name, and the optimizer's state by its place in the buffer, before the launch's first step."""
     if (file := Path(args.prompt_data).with_name("loaded.pt")).exists():
         return
     (distributed,) = optimizer.chained_optimizers
     (buffer,) = distributed.buffers
-    places = buffer.param_index_map
-    states = [distributed._get_main_param_and_optimizer_states(each) for each in sorted(places, key=places.get)]
+    places = buffer.param_index_map.items()
+    states = {place[:2]: distributed._get_main_param_and_optimizer_states(each) for each, place in places}
     by_name = {name.rpartition("module.")[2]: each.detach() for name, each in model[0].named_parameters()}
-    torch.save((by_name, {name: torch.cat([state[name].flatten() for state in states]) for name in STATE}), file)
+    torch.save((by_name, states), file)
 
 
 def stored_optimizer(directory, rollout):
@@ -94,8 +94,10 @@ def test_a_run_resumes_with_its_weights_its_moments_and_its_next_prompts(tmp_pat
             torch.stack([loaded_weights[layer] for layer in layers]) if "layers" in name else loaded_weights[name],
             stored,
         )
-    assert loaded_state["exp_avg"].any()
-    torch.testing.assert_close(loaded_state, stored_optimizer(saves, 2), atol=0, rtol=0)
+    stored_state = stored_optimizer(saves, 2)
+    assert len(loaded_state) == len(loaded_weights) and all(state["exp_avg"].any() for state in loaded_state.values())
+    for (begin, end), state in loaded_state.items():
+        assert all(torch.equal(state[name].flatten(), stored_state[name][begin:end]) for name in STATE)
 
 
 @pytest.fixture
