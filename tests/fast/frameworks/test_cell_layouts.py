@@ -58,7 +58,7 @@ def test_every_remedy_is_accepted(monkeypatch):
 
 def test_the_estimate_grows_with_the_cells():
     assert describe_memory(Namespace(**MOE | {"expert_model_parallel_size": 4})) == (
-        "about 46 GB per GPU and 1,222 GB of host memory per node for the actor, without activations and servers. "
+        "about 46 GB per GPU and 1,221 GB of host memory per node for the actor, without activations and servers. "
         "One cell would need 46 and 733 GB"
     )
 

@@ -119,7 +119,7 @@ def served(app: Any) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespace]:
     """Start a server that knows the conversation, behind our version of Miles' router. Its first server is dead."""
-    from trainer_hooks.frameworks.miles_0_2.rollouts.retrying_router import RetryingRouter
+    from trainer_hooks.frameworks.miles_0_2.rollouts.retrying_router import FailoverRouter
 
     job = make_job(tmp_path_factory.mktemp("job"), characters=string.printable, chat_template=TEMPLATE)
     tokens, logprobs = learn(job / "hf")
@@ -131,7 +131,7 @@ def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespace]
     )
     assert config.router == "miles", "the released sglang-router drops the fields of sessions"
     router_config = framework_module("router.config").compute_miles_router_config(config, host="127.0.0.1", port=0)
-    router = RetryingRouter(router_config)
+    router = FailoverRouter(router_config)
     with servers(PYTHON, job / "hf") as (url, *_), served(router.app) as address, bind_socket("127.0.0.1") as dead:
         router._add_worker_url(f"http://127.0.0.1:{dead.getsockname()[1]}")
         yield SimpleNamespace(

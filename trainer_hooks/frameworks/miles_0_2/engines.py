@@ -69,8 +69,8 @@ def use_our_servers(args: Namespace) -> None:
     send_token(args)
 
     def with_command(spec: Any) -> MegatronEngineSpec:
-        meta = spec.partial_static_meta
-        tokens = {entry: token_variables(args).get(name, meta.values[entry]) for entry, name in _TOKENS.items()}
+        meta, variables = spec.partial_static_meta, token_variables(args)
+        tokens = {entry: variables.get(name, meta.values[entry]) for entry, name in _TOKENS.items()}
         meta = meta.model_copy(update={"values": meta.values | tokens})
         return MegatronEngineSpec(**dict(spec) | {"partial_static_meta": meta}, server_command=server_command(args))
 

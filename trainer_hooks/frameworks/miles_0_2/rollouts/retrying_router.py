@@ -22,7 +22,7 @@ _chosen: ContextVar[str] = ContextVar("chosen")
 require(router.MilesRouter, "do_proxy", uses=("_use_url", "_finish_url"), reason="The router tries the other servers.")
 
 
-class RetryingRouter(router.MilesRouter):
+class FailoverRouter(router.MilesRouter):
     """Miles' router would keep choosing a dead server, as the least busy one, until its health checks have failed."""
 
     def _setup_routes(self) -> None:
@@ -62,5 +62,5 @@ class RetryingRouter(router.MilesRouter):
 
 
 if __name__ == "__main__":
-    patch(router, "MilesRouter", RetryingRouter, reason="A server's death must not fail the requests of agents.")
+    patch(router, "MilesRouter", FailoverRouter, reason="A server's death must not fail the requests of agents.")
     router.run_router(router.parse_config_argv(router.MilesRouterConfig, sys.argv[1:]))
