@@ -48,11 +48,13 @@ def test_colocated_cells_outlast_deaths_between_two_steps_and_in_a_weight_update
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", [COLOCATED, f"{SERVERS} {QUICK}"], ids=["colocated", "separate"])
 def test_the_servers_have_the_trained_weights_after_each_cell_has_died_in_an_update(experiment, layout):
-    run = experiment(layout, "--custom-rm-path experiment.reward --on-cell-failure wait", gpus=2)
+    exports = "--save-interval 2 --save-engine-weights-interval 2" if layout == COLOCATED else ""  # Miles' own limit
+    run = experiment(layout, exports, "--custom-rm-path experiment.reward --on-cell-failure wait", gpus=2)
     run.launch(f"{TWO} {injected('refit:SIGKILL:trainer:0@1', 'refit:SIGKILL:trainer:1@3')}")
     assert deaths(run) == [("actor", 0), ("actor", 1)] and not endings(run)
     run.check_nothing_is_lost(ROLLOUTS - 1)
     assert max(run.metrics("train/train_rollout_logprob_abs_diff").values()) < 1e-5
+    assert len(list(run.saves.glob("iter_*/weights/.complete"))) == (3 if exports else 0)
 
 
 @pytest.mark.slow
@@ -93,7 +95,7 @@ def test_a_lost_gpu_restarts_a_colocated_run_without_losing_a_rollout(experiment
 def test_train_async_generates_while_the_cells_train_and_gets_a_dead_server_replaced(experiment):
     run = experiment(SERVERS, QUICK, "--custom-rm-path experiment.reward --num-rollout 200", gpus=2)
     run._command[3] = run._command[3].with_name("train_async.py")
-    with run.launched(f"{TWO} --control-port 0 --save-interval 2 --save-engine-weights-interval 2", STOPPED):
+    with run.launched(f"{TWO} --control-port 0", STOPPED):
         run.until(lambda: len(run.events("committed")) > 4)
         control = json.loads((run.run / "control.json").read_text())
         status = httpx.get(f"{control['url']}/status", trust_env=False).json()
@@ -103,7 +105,6 @@ def test_train_async_generates_while_the_cells_train_and_gets_a_dead_server_repl
         run.stop()
     assert deaths(run) == [("rollout", 0)] and len(run.events("run_started")) == 1
     run.check_nothing_is_lost(run.events()[-1]["saved"])
-    assert list(run.saves.glob("iter_0000001/*/.complete")), "the first cell has exported what it has sent"
     seq = {
         kind: {event["rollout_id"]: event.seq for event in run.events(kind)}
         for kind in ("generation_began", "committed")

@@ -48,6 +48,7 @@ def serve_forks_of_this_process() -> None:
         if pid := os.fork():
             return pid
         try:
+            multiprocessing.util.spawnv_passfds = spawn  # A save spawns processes too.
             # The server and the resource tracker end when all other ends of their pipes are closed.
             pipes = {os.fstat(descriptor).st_ino for descriptor in (*kept, tracker)}
             for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - set(kept):
@@ -61,6 +62,7 @@ def serve_forks_of_this_process() -> None:
     for module in _PRELOAD:
         importlib.import_module(module)
     gc.freeze()
+    spawn = multiprocessing.util.spawnv_passfds
     tracker = resource_tracker.getfd()  # This starts the tracker, which must not be a copy.
     with mock.patch.object(multiprocessing.util, "spawnv_passfds", fork):
         forkserver.ensure_running()
