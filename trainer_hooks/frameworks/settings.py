@@ -104,6 +104,8 @@ class Settings:
     init_hooks: tuple[str, ...] = ()
     #: What the user has given for each role, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
+    #: The adapter's checkpoint that the launch continues, and the --lora-adapter-path with which the run began.
+    resumed_adapter: tuple[str, str | None] | None = None
     #: From where the launch takes an updated reference model, as in `options/reference_updates.py`.
     loaded_reference = ""
     #: Whether the driver chooses the interval of the recovery saves, as in `checkpoints/recovery_interval.py`.

@@ -35,7 +35,7 @@ class Snapshot:
             os.fsync(file.fileno())
             written = hashlib.blake2b(data, digest_size=16).hexdigest()
         fault_point("checkpoint")
-        if _digest(partial) != written:
+        if file_digest(partial) != written:
             raise CheckpointDamaged(f"{partial} is damaged: reading it back gave other data than was just written")
         os.replace(partial, path)
         return written
@@ -44,7 +44,7 @@ class Snapshot:
 def check_digest(path: Path, digest: str) -> None:
     """Raise `CheckpointDamaged` if the file is missing or differs from what was written."""
     try:
-        actual = _digest(path)
+        actual = file_digest(path)
     except OSError as cause:
         raise CheckpointDamaged(f"{path}: {cause.strerror}") from cause
     if actual != digest:
@@ -57,6 +57,7 @@ def read_state(path: Path, digest: str) -> Any:
     return migrate_rank_state(torch.load(path, map_location="cpu", weights_only=True))
 
 
-def _digest(path: Path) -> str:
+def file_digest(path: Path) -> str:
+    """Return the digest that `check_digest` expects."""
     with open(path, "rb") as file:
         return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=16)).hexdigest()

@@ -1,10 +1,9 @@
-"""The checkpoint of a LoRA run in Miles' trainer cells.
+"""The checkpoint of a LoRA run with an event log.
 
-iter_0000009/adapter/              Miles' own files, which lack Adam's moments and the master weights
-iter_0000009/trainer_state/        for each rank of a cell, the state that a heal would copy
-iter_0000009/trainer_state.json    the `Manifest`, which is written last
+iter_0000009/adapter/              The framework's own files
+iter_0000009/trainer_state.json    The `Manifest`, which is written last
 
-Where Miles' own files hold the optimizer too, there is no `trainer_state/`, and the manifest has no digests.
+Up to release 0.8.0, the optimizer could instead be in `trainer_state/`, which `migrations/adapter_state.py` reads.
 """
 
 from __future__ import annotations
@@ -24,6 +23,11 @@ from trainer_hooks.frameworks.settings import Settings
 
 #: PEFT ignores an adapter's tensors unless their names begin with this.
 PEFT_PREFIX = "base_model.model."
+#: The options that determine an adapter's matrices, and those that divide them over the ranks.
+SHAPE = ("--lora-rank", "--lora-alpha", "--lora-type")
+MODEL_PARALLELISM = tuple(
+    f"--{kind}-parallel-size" for kind in ("tensor-model", "pipeline-model", "expert-model", "expert-tensor")
+)
 #: A file that Miles writes with each adapter: the first rank's part of it, or in newer releases its training state.
 _OWN_FILES = ("adapter/adapter_megatron_rank0.pt", "adapter/training_state.json")
 
@@ -34,7 +38,9 @@ class Manifest(TypedDict):
     Attributes:
         identity: The identity of the driver that has saved it, as in `identity.py`.
         layout: The result of `layout_of`.
-        digests: The digest of each rank's state file.
+        digests: The digest of each rank's file in `trainer_state/`, if the checkpoint has that folder.
+        files: The digests of the framework's files with the optimizer's state. Releases up to 0.8.0 lack them.
+        base: The checksum of each part of the frozen weights. Releases up to 0.8.0 lack them.
         adapter: The digest of one of Miles' files, which changes if Miles alone overwrites the checkpoint.
         model: The base model's settings, as in `same_model.py`. Releases up to 0.6.0 lack them.
         options: The options that a resume compares with its own. Releases up to 0.7.0 lack them.
@@ -45,27 +51,24 @@ class Manifest(TypedDict):
     identity: str
     layout: dict[str, object]
     digests: list[str]
+    files: NotRequired[dict[str, str]]
+    base: NotRequired[dict[str, int]]
     adapter: str
     model: NotRequired[dict[str, Any]]
     options: NotRequired[dict[str, Any]]
     optimizer: NotRequired[dict[str, Any]]
 
 
-def layout_of(args: Namespace, cell_size: int) -> dict[str, object]:
-    """Return the options that must be unchanged for a run to load its ranks' files. The number of cells may change."""
-    options = view(args)
-    return {
-        "GPUs per trainer cell": cell_size,
-        "--tensor-model-parallel-size": options.tensor_model_parallel_size,
-        "--pipeline-model-parallel-size": options.pipeline_model_parallel_size,
-        "--expert-model-parallel-size": options.expert_model_parallel_size,
-        "--expert-tensor-parallel-size": options.expert_tensor_parallel_size,
-        "--optimizer": options.optimizer,
-        "--lora-rank": options.lora_rank,
-        "--lora-alpha": options.lora_alpha,
-        "--lora-type": options.lora_type,
-        "--target-modules": sorted(options.target_modules or ()),
-    }
+def layout_of(args: Namespace) -> dict[str, object]:
+    """Return the options that a resume may have to keep, by their flags."""
+    flags = (*MODEL_PARALLELISM, *SHAPE)
+    return {flag: view(args)[flag.removeprefix("--").replace("-", "_")] for flag in flags}
+
+
+def digests_of(manifest: Manifest) -> dict[str, str]:
+    """Return the digest of each file that holds the adapter's training state, by its path within the checkpoint."""
+    states = {str(state_file(Path(), rank)): digest for rank, digest in enumerate(manifest["digests"])}
+    return states | manifest.get("files", {})
 
 
 def state_file(checkpoint: Path, rank: int) -> Path:
@@ -84,18 +87,18 @@ def write_for_peft(checkpoint: Path) -> None:
         file.with_suffix(".safetensors").write_bytes(save(named, {"format": "pt"}))
 
 
-def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str]) -> None:
-    """Complete a checkpoint whose other files are all written. `digests` has one entry per rank."""
+def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str], **checksums: object) -> None:
+    """Complete a checkpoint whose other files are all written. `checksums` are the entries `files` and `base`."""
     manifest = Manifest(
         format=ADAPTER_STATE_FORMAT,
         identity=Settings(args).checkpoint_identity,
-        layout=layout_of(args, len(digests)),
+        layout=layout_of(args),
         digests=list(digests),
         adapter=_adapter_digest(checkpoint),
         model=Settings(args).model or {},
         options=dict(Settings(args).parsed_options.get("actor", {})),
     )
-    write_atomically(checkpoint / ADAPTER_MARK, json.dumps(manifest, indent=1))
+    write_atomically(checkpoint / ADAPTER_MARK, json.dumps({**manifest, **checksums}, indent=1))
 
 
 def read_manifest(checkpoint: Path) -> Manifest:

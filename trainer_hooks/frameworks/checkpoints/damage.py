@@ -7,6 +7,7 @@ the ranks then meet it too, and the launcher waits for the storage as in any out
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import pickle
@@ -88,10 +89,10 @@ def _damaged_shards(checkpoint: Path, with_optimizer: bool) -> Iterator[str]:
 def _missing_adapter_states(checkpoint: Path) -> Iterator[str]:
     """Name the ranks' files that a LoRA checkpoint lacks."""
     with contextlib.suppress(ValueError):  # The adapter explains a damaged manifest.
-        for rank in range(len(adapters.read_manifest(checkpoint)["digests"])):
-            file = adapters.state_file(checkpoint, rank)
-            if file.parent.name not in os.listdir(checkpoint) or file.name not in os.listdir(file.parent):
-                yield f"{file} is missing"
+        for name in adapters.digests_of(adapters.read_manifest(checkpoint)):
+            steps = itertools.accumulate(Path(name).parts, Path.joinpath, initial=checkpoint)
+            if any(entry.name not in os.listdir(folder) for folder, entry in itertools.pairwise(steps)):
+                yield f"{checkpoint / name} is missing"
 
 
 def _cut_archive(path: Path) -> Iterator[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import zlib
 from argparse import Namespace
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import torch.distributed as dist
@@ -196,13 +196,16 @@ def _parallel_position() -> tuple[tuple[int, int], ...]:
 
 def weights_part(chunks: Sequence[Module]) -> tuple[int, int]:
     """Return a number that identifies this rank's part of the model, and a checksum of that part."""
-    layers = _layers_of(chunks)
     named = [pair for chunk in chunks for pair in chunk.named_parameters()]
     named += [pair for chunk in chunks for pair in chunk.named_buffers() if pair[0].endswith("expert_bias")]
     weights = [(name, weight) for name, weight in named if _is_saved_exactly(weight)]
+    return part_of(chunks, weights), fingerprint(weight for _, weight in weights)
+
+
+def part_of(chunks: Sequence[Module], weights: Iterable[tuple[str, Tensor]]) -> int:
+    """Return a number that identifies this rank's part of these weights of a model."""
     shapes = [(name, weight.shape, weight.dtype) for name, weight in weights]
-    part = zlib.crc32(repr((_parallel_position(), layers, shapes)).encode())
-    return part, fingerprint(weight for _, weight in weights)
+    return zlib.crc32(repr((_parallel_position(), _layers_of(chunks), shapes)).encode())
 
 
 def _is_saved_exactly(weight: Tensor) -> bool:

@@ -7,26 +7,25 @@ from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import torch.distributed as dist
 from miles.utils.workers.rpc.common.metadata import rpc
 
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.runtime.stacks import offer_stacks
-from trainer_hooks.frameworks.checkpoints.adapters import write_manifest
 from trainer_hooks.frameworks.checkpoints.background import isolate_writer
-from trainer_hooks.frameworks.checkpoints.directories import SaveReport, path_of, track
+from trainer_hooks.frameworks.checkpoints.directories import SaveReport
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.credentials import without_credentials
 from trainer_hooks.frameworks.miles_0_2.hooks import plain, rank_options
+from trainer_hooks.frameworks.miles_0_2.lora.checkpoints import AdapterSaves
 from trainer_hooks.frameworks.miles_0_2.offloading import RestoringRank
 from trainer_hooks.frameworks.miles_0_2.progress import report_progress
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
-from trainer_hooks.frameworks.rank.saving import SavingRank, options_off
+from trainer_hooks.frameworks.rank.saving import options_off
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 
 
-class MilesSaves(SavingRank):
+class MilesSaves(AdapterSaves):
     """The saves of a rank whose options are frozen, in our cells and under Miles' controller alike."""
 
     def wrap_saves(self) -> None:
@@ -41,15 +40,7 @@ class MilesSaves(SavingRank):
                 state["args"] = Namespace(**saved | {"trainer_cell_record": record})
             return state
 
-        @WorkerTargets.save_adapter.wrapper()
-        def save_with_manifest(original: Original, *arguments: object, **options: object) -> None:
-            """Complete an adapter's checkpoint, for which Miles writes no tracker file."""
-            if self.keeps_checkpoint or self._writes is None:
-                return
-            original(*arguments, **options)
-            if dist.get_rank() == 0:
-                write_manifest(path_of(rank_options.save, self._writes), rank_options, digests=())
-                track(rank_options.save, self._writes)
+        self.wrap_adapter_saves()
 
     @contextlib.contextmanager
     def _without(self, names: Sequence[str]) -> Iterator[None]:

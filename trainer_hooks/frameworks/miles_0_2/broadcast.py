@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
-from miles.backends.training_utils.weight_update.protocols import broadcast
-from miles.backends.training_utils.weight_update.protocols.cuda_ipc import UpdateWeightFromTensor
+from miles.backends.training_utils.weight_update.protocols import broadcast, cuda_ipc
 from miles.backends.training_utils.weight_update.protocols.utils.data_replica import get_data_replica_rank_and_size
 from miles.backends.training_utils.weight_update.rollout_cell_updater import create_rollout_cell_updaters
 from miles.utils.async_utils import wait_futures
 from torch import Tensor
 
+from megatron_rollout.patches import patched
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 
 #: The name of the process group in which a colocated trainer broadcasts to servers on other GPUs.
@@ -79,7 +79,7 @@ class PackedBroadcastToLiveServers(BroadcastToLiveServers):
     mode = "broadcast_packed"
 
 
-class ColocatedAndRemoteServers(UpdateWeightFromTensor):
+class ColocatedAndRemoteServers(cuda_ipc.UpdateWeightFromTensor):
     """The protocol of --colocate, in which the servers on other GPUs also get the pause, the session and the version."""
 
     _model_update_groups: dist.ProcessGroup | None
@@ -94,7 +94,9 @@ class ColocatedAndRemoteServers(UpdateWeightFromTensor):
         remote = [client for client, offset in zip(clients, offsets, strict=True) if offset >= dist.get_world_size()]
         if dist.get_rank() == 0:  # They may still be in the group of a cell that has died.
             broadcast.disconnect_rollout_engines_from_distributed(_REMOTE_GROUP, None, remote)
-        super().connect(**options)
+        with patched(cuda_ipc, "lora_rollout_enabled", lambda _: False, reason="An adapter can reach them as well."):
+            super().connect(**options)
+        self.needs_base_resync_for_lora = self.args.lora_sync_sends_base  # An offload has discarded their base too.
         self.is_sender: bool = self.is_sender or self._model_update_groups is not None
         self.rollout_engines = clients
         self.cell_updaters_of_cell_id = create_rollout_cell_updaters(self.args, clients, options["engine_cell_ids"])

@@ -23,6 +23,7 @@ from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.cell_data import Metric
 from trainer_hooks.frameworks.miles_0_2.actor import MilesSaves
 from trainer_hooks.frameworks.miles_0_2.broadcast import reach_remote_servers
+from trainer_hooks.frameworks.miles_0_2.lora.cells import AdapterCell
 from trainer_hooks.frameworks.miles_0_2.offloading import RestoringRank
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
 from trainer_hooks.frameworks.rank import hooks
@@ -106,7 +107,7 @@ class _ConfiguredRank(RestoringRank):
         )
 
 
-class CellActor(MilesSaves, FrameworkRank, _ConfiguredRank):
+class CellActor(MilesSaves, AdapterCell, _ConfiguredRank):
     """The train actor of a trainer cell."""
 
     skipped_result: tuple[object, ...] = ({}, float("nan"), TrainStepOutcome.NORMAL)

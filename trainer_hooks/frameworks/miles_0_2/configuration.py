@@ -10,17 +10,17 @@ import contextlib
 import copy
 import io
 import logging
+import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from miles.backends.megatron_utils.megatron_config import resolve_args_checkpoint_load
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints import load_options
-from trainer_hooks.frameworks.checkpoints.directories import path_of, tracks_adapters
-from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
-from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
+from trainer_hooks.frameworks.checkpoints.directories import tracks_adapters
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.evaluation import give_schedule
@@ -28,11 +28,14 @@ from trainer_hooks.frameworks.miles_0_2 import hooks
 from trainer_hooks.frameworks.miles_0_2.debug_log import debug_log_of
 from trainer_hooks.frameworks.miles_0_2.executor import load_former_positions
 from trainer_hooks.frameworks.miles_0_2.features import select_features, wants_our_cells
+from trainer_hooks.frameworks.miles_0_2.lora.options import adapter_checkpoint, base_options, prepare_adapter
 from trainer_hooks.frameworks.miles_0_2.options import read_with
 from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.migrations.position_folders import FLAT_POSITIONS
 
 #: The launcher's resize keeps these up to date, but Miles derives them itself.
 _DERIVED = ("world_size", "data_parallel_size")
@@ -47,7 +50,7 @@ class Parsed(NamedTuple):
     """
 
     config: Any
-    options: Mapping[str, object]
+    options: Mapping[str, Any]
     given: Namespace
     parse: Callable[[], Any]
 
@@ -63,6 +66,7 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
         vars(args).update(changes)
         give_schedule(args)  # The launcher does that only around the first parse.
         select_features(args, wants_our_cells(given))
+        _keep_prompt_order(args)
         if args.num_trainer_cells is not None and args.lora_rank and tracks_adapters(args.load):
             adapters.update(load=args.load, ckpt_step=args.ckpt_step)
             args.load = args.ckpt_step = None  # Miles refuses such a --load. `_changes` names the adapter instead.
@@ -84,6 +88,14 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
     return args, Parsed(config, dict(vars(args)), given, parse)
 
 
+def _keep_prompt_order(args: Namespace) -> None:
+    """Let a run that began in Miles v0.1.0 keep that release's default, which was not to shuffle the prompts."""
+    directories = [None if view(args).finetune else args.load, args.num_trainer_cells and args.save]
+    is_former = any(any(Path(directory).glob(FLAT_POSITIONS)) for directory in filter(None, directories))
+    if is_former and "--rollout-shuffle" not in sys.argv:
+        args.rollout_shuffle = False
+
+
 def final_config(args: Namespace, parsed: Parsed) -> Any:
     """Return the configuration for Miles' script, with what the launcher has changed in `args`, and with our hooks."""
     roles = options_by_role(args)
@@ -92,6 +104,8 @@ def final_config(args: Namespace, parsed: Parsed) -> Any:
             load_own_checkpoint(role_args, role)
     if args.num_trainer_cells is None or args.debug_rollout_only:
         load_former_positions(args)
+    if args.num_trainer_cells is not None and args.lora_rank:
+        prepare_adapter(roles["actor"], parsed.options["load"])
     config = parsed.config
     if changes := _changes(roles["actor"], parsed):
         with contextlib.redirect_stdout(io.StringIO()), contextlib.ExitStack() as quiet:  # The first parse has said it.
@@ -116,11 +130,10 @@ def _changes(actor: Namespace, parsed: Parsed) -> dict[str, object]:
     """Return the options of Miles that the launcher has changed, as Miles must get them."""
     known = hooks.flattened_config(parsed.config).keys() - {*hooks.HOOKS, *_DERIVED}
     changes = {name: value for name, value in vars(actor).items() if name in known and value != parsed.options[name]}
-    if actor.lora_rank and tracks_adapters(actor.load) and (rollout := loaded_rollout(actor)) is not None:
-        base = None if tracks_adapters(initial_load()) else initial_load()  # Without one, Miles takes --ref-load.
-        adapter = {"lora_adapter_path": str(path_of(actor.load, rollout) / "adapter"), "load": base}
+    if checkpoint := adapter_checkpoint(actor):
+        adapter = {"lora_adapter_path": str(checkpoint / "adapter"), "start_rollout_id": None}
         changes = {name: changes[name] for name in changes.keys() - set(load_options.NAMES)}
-        return changes | adapter | {"ckpt_step": None, "start_rollout_id": None}
+        return changes | adapter | base_options(parsed.options["load"])
     if not changes.keys().isdisjoint(load_options.NAMES):  # Miles has derived some of these from the earlier --load.
         changes |= {name: vars(actor)[name] for name in load_options.NAMES}
     if "critic_load" in changes and actor.critic_load == actor.load:  # Miles would also take it for --ref-load.

@@ -59,6 +59,16 @@ def count_shared_adapters_once(args: Namespace) -> None:
         return original(parameter, *arguments)
 
 
+def pass_on_per_token_loss(args: Namespace) -> None:
+    """Give a LoRA model of the bridge --calculate-per-token-loss, as Miles gives it to every other model."""
+
+    @wrapper_of("miles.backends.megatron_utils.lora.bridge", "apply_precision_args")
+    def with_per_token_loss(original: Original, provider: Any, *arguments: object) -> None:
+        """Divide a LoRA model's loss by all tokens of a step."""
+        provider.calculate_per_token_loss = True
+        original(provider, *arguments)
+
+
 def _updated_servers(args: Namespace) -> list[dict[str, Any]]:
     """Return SGLang's options for each group of servers that gets the trainer's weights."""
     groups = (group for model in args.sglang.models if model.update_weights for group in model.server_groups)
@@ -121,6 +131,17 @@ FAULTS = (
         file="miles/backends/megatron_utils/lora/native/modules/moe.py",
         lacks="parameter.shared",
         correction=f"{__name__}.count_shared_adapters_once",
+    ),
+    Fault(
+        options="--lora-rank with --calculate-per-token-loss, through the bridge",
+        effect="the loss is averaged over micro-batches instead of tokens, so it depends on how the samples are packed",
+        upstream="None",
+        applies=lambda args: (
+            args.lora_rank and view(args)["calculate_per_token_loss"] and view(args).megatron_to_hf_mode == "bridge"
+        ),
+        file="miles/backends/megatron_utils/lora/bridge.py",
+        lacks="calculate_per_token_loss",
+        correction=f"{__name__}.pass_on_per_token_loss",
     ),
     Fault(
         options="--loss-type score_centering with speculative decoding in --sglang-config",

@@ -101,9 +101,6 @@ def engine_command(launch_command: Callable[..., str], command: Sequence[str], *
     The server would exit on such a flag, and Miles would keep waiting for it.
     """
     words = shlex.split(replace_sglang(launch_command, command, *given, **named))
-    if "--lora-paths" in words:  # The trainer loads that adapter, and sends it before the first rollout.
-        at = words.index("--lora-paths")
-        del words[at : at + 2]
     names = [word[2:].partition("=")[0] for word in words if word.startswith("--")]
     if unsupported := option_problems(dict.fromkeys(names), warn=False):
         raise ValueError(f"--rollout-backend megatron: Miles starts its engines with --{'; --'.join(unsupported)}")

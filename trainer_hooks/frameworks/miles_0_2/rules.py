@@ -9,6 +9,10 @@ from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, ON_POLICY,
 from trainer_hooks.frameworks.settings import Settings
 
 
+def _has_adapter(args: Namespace) -> bool:
+    return bool(view(args).lora_rank)
+
+
 def _sends_adapter(args: Namespace) -> bool:
     return not view(args)["lora_train_only"]
 
@@ -45,6 +49,11 @@ RULES: dict[str, list[Rule]] = {
         Rule("--use-output-store", "the servers return all outputs inline; leave it out"),
         Rule("--rollout-routed-expert-format", "the servers keep experts in bfloat16; leave it out"),
         Rule("--multi-lora", "a server serves one adapter; train one at a time", when=_sends_adapter),
+        Rule(
+            "--lora-adapter-path",
+            "the servers get it only in a weight update; leave out --debug-rollout-only and --debug-skip-weight-update",
+            when=lambda args: _sends_adapter(args) and (args.debug_rollout_only or args.debug_skip_weight_update),
+        ),
     ],
     CELLS: [
         Rule("--train-backend", "only Megatron's checkpoints are known to the plugin; use megatron", ("megatron",)),
@@ -57,12 +66,12 @@ RULES: dict[str, list[Rule]] = {
         Rule(
             "--lora-rank", "a critic cannot resume beside an adapter; leave out one", when=lambda args: args.use_critic
         ),
+        Rule("--overlap-param-gather", "Miles cannot resume an adapter with it; leave it out", when=_has_adapter),
         Rule("--check-weights", "Miles sends the weights itself; use its --check-weight-update-equal"),
         Rule("--inject-fault", "Miles starts the servers; kill a server's process instead", when=_injects_into_servers),
         *(
             Rule(flag, f"our cells {problem}; leave it out, or use one cell", when=_has_our_cells)
             for flag, problem in {
-                "--lora-rank": "cannot train an adapter yet",
                 "--keep-old-actor": "keep the old policy of a retried rollout in its place",
                 "--rematerialize-param-from-master-weight": "need the host's copy of the weights to retry a step",
                 "--stream-optimizer-state-to-disk": "would overwrite each other's files, which no heal could copy",

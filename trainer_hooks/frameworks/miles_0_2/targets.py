@@ -63,6 +63,7 @@ class WorkerTargets(Targets):
     export_model = Target(_ACTOR, "save_hf_model(args, rollout_id, path, raise_on_error)", Feature.STAGED_EXPORTS)
     export_hook = f"{__package__}.export.stage_exports"
     save_adapter = Target(_MODEL, "save_single_lora(args, iteration)", _CELLS)
+    load_adapter = Target(_MODEL, "restore_single_lora(args, adapter_no_load_optim)", _CELLS)
     #: Megatron's own options lack those of Miles, and ours.
     get_args = Target(f"{__package__}.hooks", "options_of_rank", _CELLS)
     log = Target("miles.utils.tracking_utils.tracking", "log(args, metrics, step_key)", _CELLS)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints.adapters import state_file
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.resume import Start
@@ -20,7 +21,7 @@ ACTOR, FOLDER, REF_LOAD = "actor", "reference", "--ref-load"
 
 
 def has_moved(args: Namespace, rollout: int) -> bool:
-    """Return whether the reference model has been updated by the end of `rollout`. A LoRA checkpoint holds it anyway."""
+    """Return whether the reference model has been updated by the end of `rollout`."""
     return _has_updates(args) and bool(rollout + 1 >= view(args).ref_update_interval or Settings(args).loaded_reference)
 
 
@@ -31,7 +32,7 @@ def equals_actor(args: Namespace, rollout: int) -> bool:
 
 def _has_updates(args: Namespace) -> bool:
     options = view(args)
-    return bool(options.ref_update_interval and (options.use_kl_loss or options.kl_coef) and not options.lora_rank)
+    return bool(options.ref_update_interval and (options.use_kl_loss or options.kl_coef))
 
 
 def choose_reference(args: Namespace, start: Start) -> None:
@@ -47,6 +48,8 @@ def choose_reference(args: Namespace, start: Start) -> None:
     if not has_moved(earlier, rollout):
         return
     has_cells, checkpoint = args.num_trainer_cells is not None, path_of(options.load, rollout)
+    if state_file(checkpoint, 0).exists():  # The former checkpoints of an adapter hold that model.
+        return
     has_folder, is_named = (checkpoint / FOLDER).is_dir(), is_same_directory(options.ref_load, options.load)
     if equals_actor(earlier, rollout):
         source = ACTOR

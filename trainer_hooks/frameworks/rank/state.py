@@ -195,4 +195,5 @@ class StatefulRank(SavingRank, CellRank):
 
     def memory_use(self) -> RankMemory:
         """Estimate the memory that this rank's training state needs."""
-        return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=view(self.args).offload_train)
+        backups = SavingRank._backups(self)  # A subclass may leave out what no heal copies.
+        return measure_rank(self.model, self.optimizer, backups=backups, offloads=view(self.args).offload_train)

@@ -1,0 +1,1 @@
+"""LoRA in Miles: the options of a run, its checkpoints, and its trainer cells."""
