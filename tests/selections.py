@@ -26,7 +26,7 @@ class Selection(NamedTuple):
 
     @property
     def release(self) -> str:
-        return "miles-v0.1.0" if self.environment == "miles-lora" else self.environment
+        return "miles-v0.2.1" if self.environment == "miles-lora" else self.environment
 
     def matches(self, item: pytest.Item) -> bool:
         marks = {mark.name for mark in item.iter_markers()}
@@ -45,7 +45,7 @@ class Selection(NamedTuple):
         return self.check == "ci" and item.get_closest_marker("machine") is not None
 
     def takes(self, item: pytest.Item) -> bool:
-        above = [row for row in SELECTIONS[: SELECTIONS.index(self)] if row.environment == self.environment]
+        above = [row for row in SELECTIONS[: SELECTIONS.index(self)] if row.release == self.release]
         if self.check == "release":
             above = [row for row in above if not row.may_skip(item)]
         return self.matches(item) and not any(row.matches(item) for row in above)

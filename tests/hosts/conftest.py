@@ -28,7 +28,7 @@ FOLDERS = {
     "slime_only": ("slime",),
     "miles_only": ("miles",),
     "miles_0_2": ("miles-v0.2.1",),
-    "lora": ("miles-v0.1.0",),
+    "lora": ("miles-v0.2.1",),
     "differential": ("slime", "miles-v0.1.0"),
 }
 collect_ignore = [folder for folder, names in FOLDERS.items() if {no_gpu.FRAMEWORK, RELEASE}.isdisjoint(names)]

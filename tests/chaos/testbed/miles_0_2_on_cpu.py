@@ -92,6 +92,17 @@ def _allow_lora_patterns(utils: Any) -> None:
     _stand_in(utils, "_make_cli_parser", make_lenient)
 
 
+@wrapt.when_imported("megatron.bridge.models.conversion.param_mapping")
+def _scatter_contiguous_shards(mappings: Any) -> None:
+    """gloo's scatter ignores strides."""
+    scatter = mappings.MegatronParamMapping.scatter_to_tp_ranks
+
+    def scatter_copies(mapping: Any, shards: Any, *given: Any, **more: Any) -> Any:
+        return scatter(mapping, shards and [shard.contiguous() for shard in shards], *given, **more)
+
+    _stand_in(mappings.MegatronParamMapping, "scatter_to_tp_ranks", scatter_copies)
+
+
 @wrapt.when_imported("torchft.process_group")
 def _join_cells_over_gloo(groups: Any) -> None:
     """Let Miles' own trainer cells reduce their gradients without NCCL."""

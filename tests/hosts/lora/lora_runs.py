@@ -20,6 +20,7 @@ from framework_runs import LIMIT_S, PLAIN_PYTHON, PYTHON, forks
 from lora_scripts import CHECKOUT, SEPARATE, with_script
 from moe_job import make_moe_job
 from safetensors.torch import load_file, save_file
+from torch.distributed import checkpoint
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.no_gpu import on_gpu
@@ -30,8 +31,8 @@ from trainer_hooks.events.log import read_events
 RANK, ALPHA = 4, 8
 # A micro-batch holds two to four samples. With a smaller epsilon, Adam turns the rounding of a tiny gradient into a
 # whole step.
-_TINY = f"""--lora-rank {RANK} --lora-alpha {ALPHA} --max-tokens-per-gpu 64 --lr 1e-2 --adam-eps 1e-3
-    --transformer-impl transformer_engine --attention-backend unfused"""
+TINY = f"""--lora-rank {RANK} --lora-alpha {ALPHA} --max-tokens-per-gpu 64 --lr 1e-2 --adam-eps 1e-3
+    --transformer-impl transformer_engine --attention-backend unfused --no-moe-permute-fusion"""
 
 
 def make_model(directory: Path, *, experts: int = 0, dtype: str = "float32", rollouts: int = 0) -> Path:
@@ -43,6 +44,28 @@ def make_model(directory: Path, *, experts: int = 0, dtype: str = "float32", rol
     save_file(weights, hf / "model.safetensors", metadata={"format": "pt"})
     (hf / "config.json").write_text(json.dumps(json.loads((hf / "config.json").read_text()) | {"dtype": dtype}))
     return directory
+
+
+def lora_options(job: Path, *more: str, **named: object) -> list[str]:
+    """Return the testbed's command line with Transformer Engine's own layers, and with the job's weights as the base."""
+    words = options(job, *TINY.split(), "--ref-load", f"{job}/hf", *more, **named)
+    del words[words.index("--spec") : words.index("--spec") + 3]
+    return words
+
+
+def saved_adapter(saves: Path, rollout: int) -> dict[str, torch.Tensor]:
+    """Return the adapter's master weights after a rollout, by their Hugging Face names. Miles rounds its file for PEFT."""
+    reader = checkpoint.FileSystemReader(saves / f"iter_{rollout:07d}/adapter/adapter_state")
+    entries = reader.read_metadata().state_dict_metadata.items()
+    weights = {name: torch.empty(entry.size) for name, entry in entries if name.endswith(".weight")}
+    checkpoint.load(weights, storage_reader=reader, no_dist=True)
+    return weights
+
+
+def distance(adapter: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> float:
+    """Return the largest difference between two adapters' weights."""
+    assert adapter.keys() == other.keys()
+    return float(torch.stack([(adapter[name] - other[name]).abs().max() for name in adapter]).max())
 
 
 @dataclass
@@ -63,19 +86,18 @@ class Run:
         is_colocated = "--colocate" in (with_script(self.script, more_words) if self.script else more_words)
         total = gpus if is_colocated else gpus + servers
         in_bfloat16 = json.loads((self.job / "hf/config.json").read_text())["dtype"] == "bfloat16"
-        given = f"""{_TINY} --ref-load {self.job}/hf --num-gpus-per-node {total} --save {self.directory}/saved
-            --save-interval 1 --save-debug-train-data {self.directory}/trained/{{rollout_id}}_{{rank}}.pt""".split()
+        given = f"--num-gpus-per-node {total} --save {self.saves} --save-interval 1".split()
         if servers:
             python = self._bfloat16_python() if in_bfloat16 else PYTHON
             given += [*live_options(self.job, servers), "--rollout-backend", "megatron", "--rollout-python", python]
             given += ["--save-debug-rollout-data", f"{self.directory}/samples/{{rollout_id}}.pt"]
         if "--num-trainer-cells" in more:
             given += ["--output-dir", f"{self.directory}/run"]
-        words = options(self.job, *given, *more_words, gpus=gpus, generates=True)
-        command = [sys.executable, *["-m", "trainer_hooks.miles"] * launcher, CHECKOUT / "train.py"]
+        words = lora_options(self.job, *given, *more_words, gpus=gpus, generates=True)
+        command = [sys.executable, *(("-m", "trainer_hooks.miles") if launcher else ()), CHECKOUT / "train.py"]
         command += with_script(self.script, words) if self.script else words
         variables = {} if on_gpu() else dict(forks().variables)  # CUDA does not survive a fork.
-        variables["TESTBED_BFLOAT16"] = "1" * in_bfloat16
+        variables["TESTBED_BFLOAT16"] = "1" if in_bfloat16 else ""
         variables["NVTE_MASKED_SOFTMAX_FUSION"] = "0"  # The kernels' stand-in sets it too, but a fork forgets that.
         with mock.patch.dict(os.environ, variables), _without_leftovers(), local_nodes(gpus=total) as nodes:
             with (self.directory / "log").open("w") as log:
@@ -91,49 +113,43 @@ class Run:
         return str(python)
 
     @property
+    def saves(self) -> Path:
+        return self.directory / "saved"
+
+    @property
     def log(self) -> str:
         return (self.directory / "log").read_text()
 
     def events(self, kind: str = "") -> list:
         return [event for event in read_events(self.directory / "run/events.jsonl") if kind in ("", event.kind)]
 
-    def adapter_path(self, rollout: int) -> Path:
-        return self.directory / f"saved/iter_{rollout:07d}/adapter"
-
     def adapter(self, rollout: int) -> dict[str, torch.Tensor]:
-        """Return the adapter after a rollout, as Miles has saved it for PEFT."""
-        return {name: t.float() for name, t in torch.load(self.adapter_path(rollout) / "adapter_model.bin").items()}
+        return saved_adapter(self.saves, rollout)
 
-    def batches(self, rollout: int) -> list[dict]:
-        """Return what each rank has trained on."""
-        paths = sorted(self.directory.glob(f"trained/{rollout}_*.pt"))
-        assert paths, f"rollout {rollout} was not trained"
-        return [torch.load(path, weights_only=False)["rollout_data"] for path in paths]
+    def samples(self, rollout: int) -> list[dict]:
+        return torch.load(self.directory / f"samples/{rollout}.pt", weights_only=False)["samples"]
 
-    def logprobs(self, rollout: int, key: str) -> torch.Tensor:
-        return torch.cat([row.float() for batch in self.batches(rollout) for row in batch[key]])
-
-    @torch.no_grad()
-    def reference_logprobs(self, rollout: int, adapter: dict[str, torch.Tensor]) -> torch.Tensor:
-        """Score a rollout with transformers in float32, with `adapter` merged into the checkpoint."""
+    def merged(self, adapter: dict[str, torch.Tensor]) -> torch.nn.Module:
+        """Return transformers' model in float32, with `adapter` merged into the checkpoint."""
         merged = self.directory / "merged"
         merged.mkdir(exist_ok=True)
         weights = {name: tensor.float() for name, tensor in load_file(self.job / "hf/model.safetensors").items()}
         for name, a in adapter.items():
             if ".lora_A." in name:
-                b = adapter[name.replace("lora_A", "lora_B")]
-                weights[name.replace(".lora_A", "")] += ALPHA / RANK * b @ a
+                weights[name.replace(".lora_A", "")] += ALPHA / RANK * adapter[name.replace("lora_A", "lora_B")] @ a
         save_file(weights, merged / "model.safetensors", metadata={"format": "pt"})
         (merged / "config.json").write_text((self.job / "hf/config.json").read_text())
-        return self.scored_by(transformers.AutoModelForCausalLM.from_pretrained(merged, dtype=torch.float32), rollout)
+        return transformers.AutoModelForCausalLM.from_pretrained(merged, dtype=torch.float32)
 
-    def scored_by(self, model: torch.nn.Module, rollout: int) -> torch.Tensor:
-        found = []
-        for batch in self.batches(rollout):
-            for ids, length in zip(batch["tokens"], batch["response_lengths"], strict=True):
-                scores = model(ids[None]).logits[0, :-1].log_softmax(1)
-                found.append(scores.gather(1, ids[1:, None])[-length:, 0])
-        return torch.cat(found)
+    @torch.no_grad()
+    def logprob_error(self, model: torch.nn.Module, rollout: int) -> float:
+        """Return the largest difference between the servers' logprobs of a rollout and those of `model`."""
+        errors = []
+        for sample in self.samples(rollout):
+            ids = torch.tensor(sample["tokens"])
+            scores = model(ids[None]).logits[0, :-1].log_softmax(1).gather(1, ids[1:, None])
+            errors.append(scores[-sample["response_length"] :, 0] - torch.tensor(sample["rollout_log_probs"]))
+        return float(torch.cat(errors).abs().max())
 
 
 @contextlib.contextmanager

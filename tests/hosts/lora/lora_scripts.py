@@ -13,7 +13,6 @@ from environment import HOSTS, ROOT
 CHECKOUT = Path(next(iter(miles.__path__))).parent
 SEPARATE = "run-qwen2.5-3B-megatron-lora-disaggregated.sh"
 COLOCATED = "run-qwen2.5-0.5B-megatron-lora.sh"
-COLOCATED_TP_2 = "run-qwen3-4B-megatron-lora.sh"
 #: These options are about the scripts' models, data, trackers or GPU kernels.
 _LEFT_OUT = re.compile(
     r"--(add-qkv-bias|apply-chat-template|over-sampling.*|dynamic-sampling.*|.*eval.*|.*wandb.*|sglang.*|deterministic-mode)"

@@ -2,7 +2,7 @@
 
     MILES_PYTHON tests/hosts/lora/on_gpu_resume.py DIRECTORY
 
-MILES_PYTHON has Miles v0.1.0, megatron-bridge and Transformer Engine, as Miles' image does. Megatron cannot offload an
+MILES_PYTHON has Miles v0.2.1, megatron-bridge and Transformer Engine, as Miles' image does. Megatron cannot offload an
 optimizer without a GPU, so in the environment of `make_env.sh` this is a rehearsal without the offload.
 """
 

@@ -15,11 +15,10 @@ import pytest
 import torch
 from environment import ROOT
 from framework_runs import PLAIN_PYTHON
-from safetensors.torch import load_file, save_file
 
 from tests.chaos.testbed.train_host import outside
 
-pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine, pytest.mark.only("miles-v0.1.0")]
+pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine]
 SUPPORT = ROOT / "tests/fast/support"
 #: Latent experts as in Super and Ultra, plain ones as in Nano 30B, and a dense model as Nano 4B.
 MODELS = {
@@ -37,19 +36,12 @@ class _GatedNorm(torch.nn.Module):
         self.weight = torch.nn.Parameter(torch.ones(size, dtype=dtype))
 
 
-def _use_published_names(checkpoint):
-    """Rename the embedding, which transformers 5.12.1 saves under a name that no published checkpoint has."""
-    tensors = load_file(checkpoint / "model.safetensors")
-    tensors["backbone.embeddings.weight"] = tensors.pop("backbone.embedding.weight")
-    save_file(tensors, checkpoint / "model.safetensors", metadata={"format": "pt"})
-
-
 def _converted(checkpoint, vocab_size):
     """Load a checkpoint into Megatron as Miles does, and return the buckets of Miles' weight update."""
     import miles
     from megatron.bridge import AutoBridge
-    from miles.backends.megatron_utils.update_weight.common import named_params_and_buffers
-    from miles.backends.megatron_utils.update_weight.hf_weight_iterator_base import HfWeightIteratorBase
+    from miles.backends.megatron_utils.named_weights import named_params_and_buffers
+    from miles.backends.megatron_utils.update_weight import hf_weight_iterator as iterators
 
     runpy.run_path(Path(next(iter(miles.__path__))).with_name("miles_plugins") / "megatron_bridge/nemotron_h.py")
     bridge = AutoBridge.from_hf_pretrained(checkpoint)
@@ -63,13 +55,17 @@ def _converted(checkpoint, vocab_size):
     args = SimpleNamespace(
         hf_checkpoint=checkpoint,
         megatron_to_hf_mode="bridge",
-        vocab_size=vocab_size,
+        ref_load=None,
+        custom_model_provider_path=None,
         update_weight_buffer_size=50_000,
-        q_lora_rank=None,
+        backend=SimpleNamespace(vocab_size=vocab_size, q_lora_rank=None),
     )
-    iterator = HfWeightIteratorBase.create(args, model, model_name="nemotronhconfig", quantization_config=None)
+    placement = iterators.WeightUpdatePlacement(gather_pp=True)
+    iterator = iterators.get_hf_weight_iterator(
+        args, model, required_placement=placement, model_name="nemotronhconfig", quantization_config=None
+    )
     weights = dict(named_params_and_buffers(args, model, convert_to_global_name=False))
-    buckets = iterator.get_hf_weight_chunks(weights)
+    buckets = iterator.iter_hf_weights(weights)
     return [[(name, tensor.detach().clone()) for name, tensor in bucket] for bucket in buckets]
 
 
@@ -83,7 +79,11 @@ def megatron():
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
     parallel_state.initialize_model_parallel()
     model_parallel_cuda_manual_seed(0)
-    with mock.patch.multiple(mamba_mixer, HAVE_MAMBA_SSM=True, ExtendedRMSNorm=_GatedNorm):
+    of_miles = SimpleNamespace(pp=SimpleNamespace(rank=0, size=1, group=torch.distributed.group.WORLD))
+    with (
+        mock.patch.multiple(mamba_mixer, HAVE_MAMBA_SSM=True, ExtendedRMSNorm=_GatedNorm),
+        mock.patch("miles.backends.training_utils.parallel._parallel_state", of_miles),
+    ):
         yield
     parallel_state.destroy_model_parallel()
     torch.distributed.destroy_process_group()
@@ -95,7 +95,7 @@ def test_a_server_matches_transformers_after_an_update_from_miles(megatron, tmp_
 
     for name, changes in MODELS.items():
         for seed, version in enumerate(("old", "new")):
-            _use_published_names(make_model("nemotron_h", tmp_path / name / version, seed=seed, **changes))
+            make_model("nemotron_h", tmp_path / name / version, seed=seed, **changes)
         with mock.patch.dict(os.environ):  # Megatron's model sets variables that no other process should inherit.
             buckets = _converted(str(tmp_path / name / "new"), VOCAB)
         assert len(buckets) > 1

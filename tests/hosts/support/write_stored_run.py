@@ -102,11 +102,12 @@ def write_dump(root):
 
 def write_lora(root):
     """The archive also has the adapter with which the release has finished a copy of the run."""
+    import torch
     from lora_runs import Run, make_model
 
     run = Run(make_model(root / "job"), root / "a", script=None).train(f"{LORA} {INTERRUPTED}", servers=1, status=1)
     finished = continue_lora(Run(run.job, shutil.copytree(run.directory, root / "copy"), script=None))
-    shutil.copy(finished.adapter_path(2) / "adapter_model.bin", root / "finished.bin")
+    torch.save(finished.adapter(2), root / "finished.bin")
     return ["job", "a/run/events.jsonl", "a/saved", "a/samples/2.pt", "finished.bin"]
 
 
