@@ -99,6 +99,7 @@ RULES: dict[str, list[Rule]] = {
         ),
     ],
     MILES_CELLS: [
+        Rule("--on-cell-failure wait", "Miles' own cells always continue"),
         Rule("--advantage-estimator ppo", "Miles' cells train no critic"),
         Rule("--lora-rank", "Miles cannot heal a cell that trains an adapter"),
         *rules_for("--calculate-per-token-loss --use-dynamic-global-batch-size", "Miles' cells do not support it"),
