@@ -55,7 +55,8 @@ def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypa
     job = make_job(tmp_path / "job", characters="".join(sorted(ByteLevel.alphabet())), chat_template=TEMPLATE)
     use_bytes(job / "hf/tokenizer.json")
     options = f"""--num-rollout 2 --num-trainer-cells 1 --rollout-python {PYTHON} --output-dir {output}
-        --use-session-server --custom-agent-function-mode inline --custom-agent-function-path {__name__}.agent
+        --use-session-server --session-server-workers 1 --custom-agent-function-mode inline
+        --custom-agent-function-path {__name__}.agent
         --custom-generate-function-path miles.rollout.generate_hub.agentic_tool_call.generate
         --custom-rm-path {__name__}.reward --rollout-max-response-len 100 {QUICK}
         --save-debug-rollout-data {saved}/{{rollout_id}}.pt --save {tmp_path}/checkpoints --save-interval 2"""

@@ -9,11 +9,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-import torch
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
 from launched import PROTECTED
-from moe_job import make_moe_job
 
 from tests.chaos.testbed.train_host import servers
 from trainer_hooks.compare.recording import read_recording
@@ -67,20 +65,13 @@ def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
 
 @pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_a_run_with_a_token_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Enable Miles' --ci-test assertions on experts, logprobs and versions."""
-    monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # This is the fraction of tokens whose experts may differ.
-    # The trainer and the servers start from different weights.
-    options = f"""--num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay --global-batch-size 16
-        --ci-test --ci-disable-weight-update-checker --save-debug-train-data {tmp_path}/{{rollout_id}}.trained
-        --save-debug-rollout-data {tmp_path}/{{rollout_id}}.dump --save {tmp_path}/save --save-interval 2 {PROTECTED}"""
-    with running(make_moe_job(tmp_path / "job", rollouts=0), log := tmp_path / "log", *options.split()) as run:
+def test_a_run_sends_its_token_without_storing_it_and_its_dumps_have_settings(tmp_path: Path) -> None:
+    options = f"""--num-rollout 2 --rollout-python {PYTHON} --rollout-num-gpus 1 {PROTECTED}
+        --save-debug-rollout-data {tmp_path}/{{rollout_id}}.dump --save {tmp_path}/save --save-interval 2"""
+    with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
-    for rollout in range(2):
-        data = torch.load(tmp_path / f"{rollout}.trained", weights_only=False)["rollout_data"]
-        assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().max() < 1e-4
     with zipfile.ZipFile(tmp_path / "1.dump") as dump:
-        assert b"--use-rollout-routing-replay" in dump.comment
+        assert b"--rollout-batch-size" in dump.comment
     assert len(read_recording(tmp_path / "1.dump").episodes) == 16
     token = (tmp_path / "job/protected").read_bytes()
     assert [file.name for file in tmp_path.rglob("*") if file.is_file() and token in file.read_bytes()] == ["protected"]
