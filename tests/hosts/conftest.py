@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import shutil
 import sys
 from collections.abc import Generator
@@ -23,15 +24,8 @@ from tests.selections import is_for  # noqa: E402
 
 #: What the mark `only` can name.
 TARGETS = ("slime", "miles", *RELEASES)
-#: The tests of these folders get the mark `only`. Other releases do not import them.
-FOLDERS = {
-    "slime_only": ("slime",),
-    "miles_only": ("miles",),
-    "miles_0_2": ("miles-v0.2.1",),
-    "lora": ("miles-v0.2.1",),
-    "differential": ("slime", "miles-v0.1.0"),
-}
-collect_ignore = [folder for folder, names in FOLDERS.items() if {no_gpu.FRAMEWORK, RELEASE}.isdisjoint(names)]
+_MARK_OF_FILE = re.compile(r"(?m)^pytestmark = (?:\[[^]]*?)?pytest\.mark\.only\((.*?)\)")
+collect_ignore = [] if no_gpu.IS_MILES else ["lora"]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -54,9 +48,18 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "only(*names): runs only for these frameworks, or releases of pins/releases.txt")
 
 
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Do not import a file whose `pytestmark` limits it to the other framework."""
+    if collection_path.match("test_*.py") and (mark := _MARK_OF_FILE.search(collection_path.read_text())):
+        names = re.findall(r'"(.*?)"', mark[1])
+        if set(names) <= set(TARGETS) and not any(name.startswith(no_gpu.FRAMEWORK) for name in names):
+            return True
+    return None
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if names := FOLDERS.get(item.path.parent.name):
-        item.add_marker(pytest.mark.only(*names))
+    if item.path.parent.name == "lora":
+        item.add_marker(pytest.mark.only("miles"))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

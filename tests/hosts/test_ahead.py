@@ -19,7 +19,7 @@ from trainer_hooks.frameworks.checkpoints.data_position import with_early_positi
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.server_protocols import flattened
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 
 
 async def reward_that_hangs_in_rollout_2(args, sample):
@@ -170,7 +170,6 @@ def test_groups_that_pass_and_wait_too_long_start_again(start):
     assert trained | waiting == {0, 10, 20, 30, *range(40, run.source.sample_group_index)} and len(trained) == 9 * 4
 
 
-@pytest.mark.only("slime")
 def test_a_filter_with_a_fallback_drops_no_more_than_the_surplus(start):
     run = start(f"{FILTERED} --dynamic-sampling-filter-path {__name__}.prefers_some")
     run.rollouts(3)
@@ -218,7 +217,6 @@ def test_what_cannot_be_continued_gets_one_warning_and_the_frameworks_function(d
     assert (args.rollout_function_path, args.data_source_path) == (alone.rollout_function_path, alone.data_source_path)
 
 
-@pytest.mark.only("slime")
 def test_episodes_of_two_turns_with_group_rewards_are_those_of_the_synchronous_run(start):
     more = f"--custom-generate-function-path {__name__}.two_turns --group-rm"
     assert start(f"{AHEAD} {more}").rollouts(2) == start(more).rollouts(2)
@@ -257,11 +255,10 @@ def test_a_partial_rollout_resumes_with_its_buffer(start):
 
 
 @pytest.mark.parametrize("group_size", [4, 2])
-@pytest.mark.parametrize("drops", [False, True], ids=["slime", "miles"])
-def test_a_fully_asynchronous_rollout_resumes_with_its_prompts_in_flight(start, drops, group_size):
-    """Of four groups, 2 is trained, 1 is put back, and 0 runs. Nothing holds 3, which in Miles means that it was dropped."""
+def test_a_fully_asynchronous_rollout_resumes_with_its_prompts_in_flight(start, group_size):
+    """Of four groups, 2 is trained, 1 is put back, and 0 runs. Nothing holds 3."""
     args = start("").args
-    vars(args).update(rollout_function_path="rollout.fully_async_rollout.f", num_trainer_cells=1, fully_async=drops)
+    vars(args).update(rollout_function_path="rollout.fully_async_rollout.f", num_trainer_cells=1)
     keep_open_samples(args)
     source = pkgutil.resolve_name(args.data_source_path)(args)
     groups = source.get_samples(4)[:3]
@@ -278,7 +275,7 @@ def test_a_fully_asynchronous_rollout_resumes_with_its_prompts_in_flight(start, 
     source = pkgutil.resolve_name(args.data_source_path)(args)
     source.load(0)
     found = [(group[0].group_index, group[0].tokens, len(group)) for group in source.get_samples(4)]
-    assert found == [(index, [], group_size) for index in ((0, 1, 4, 5) if drops else (0, 1, 3, 4))]
+    assert found == [(index, [], group_size) for index in (0, 1, 3, 4)]
 
 
 def test_the_effective_sample_size_is_among_the_metrics_of_tis(start):
@@ -296,10 +293,3 @@ def test_what_cannot_work_is_rejected_at_once(dense):
         parsed(dense, f"--max-rollouts-ahead 2 {wrong} --rollout-function-path {__name__}.episode", "train_async.py")
     names = ["--use-tis or --use-rollout-logprobs", *wrong.split()[:2], "train.py", "episode"]
     assert len(error.value.problems) == len(names) and all(name in str(error.value) for name in names)
-
-
-@pytest.mark.only("miles")
-@pytest.mark.parametrize("interval", [0, 2])
-def test_a_run_that_skips_weight_updates_is_rejected(dense, interval):
-    with pytest.raises(ConfigError, match="--update-weights-interval .*1$"):
-        parsed(dense, f"{AHEAD} --update-weights-interval {interval}")

@@ -13,10 +13,9 @@ import fake_rollouts
 import pytest
 from fake_rollouts import Run, write_prompts
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rollouts.ahead import _Step
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 #: How often each function has seen each sample, and the groups of each call for all samples.
 CALLS, PROCESSED = Counter(), []
 CHANGES = [
@@ -110,7 +109,7 @@ class Trial:
         optional = [
             "--group-rm",
             f"--rollout-sample-filter-path {__name__}.removes_some",
-            *hooks * (FRAMEWORK == "slime"),
+            *hooks,
         ]
         self.options = f"""--custom-rm-path {__name__}.reward --rollout-all-samples-process-path {__name__}.records_all
             --use-tis --num-rollout {self.rollouts} {" ".join(option for option in optional if rng.random() < 0.5)}"""

@@ -22,7 +22,7 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(2 * LIMIT_S)]
 CONTEXT = 20
 
 
@@ -117,7 +117,6 @@ def distance_from_transformers(models, sample):
     return errors.abs().min(0).values.max().item()
 
 
-@pytest.mark.only("slime")
 def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_router(tmp_path):
     make_job(tmp_path / "job", rollouts=0)
     options = f"""--num-rollout 4 --num-trainer-cells 1 --no-warm-spares --rollout-num-gpus 1 --colocate --lr 1e-2
@@ -150,7 +149,6 @@ def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_
     assert len(trained_samples(tmp_path, 3)) == 4 * 8
 
 
-@pytest.mark.only("slime")
 def test_a_resume_with_delays_and_deaths_changes_no_bit(tmp_path, interpreted_servers):  # noqa: F811
     """The run goes back to its checkpoint of rollout 1, which has two open rollouts, and trains the rest again.
 

@@ -11,28 +11,21 @@ from slow_writes import ASYNC, differing, reloaded, save_while_training, slow_wr
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import background, directories
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 
-#: Only this release forks a writer for each save, which shares the staging buffers. The others have a persistent worker.
-forked_writer = pytest.mark.only("miles-v0.1.0")
-SHARED = "optimizer", pytest.param("staging", marks=[pytest.mark.slow, forked_writer])
+def test_the_reloaded_optimizer_is_that_of_the_save(dense, tmp_path):
+    assert differing(save_while_training(dense, tmp_path), reloaded(dense, tmp_path)) == []
 
 
-@pytest.mark.parametrize("shares", SHARED)
-def test_the_reloaded_optimizer_is_that_of_the_save(dense, tmp_path, shares):
-    assert differing(save_while_training(dense, tmp_path, shares), reloaded(dense, tmp_path)) == []
-
-
-@pytest.mark.parametrize("shares", SHARED)
-def test_a_load_notices_the_checkpoint_of_a_writer_with_live_tensors(dense, tmp_path, shares):
-    save_while_training(dense, tmp_path, shares, isolated=False)
+@pytest.mark.only("slime")
+def test_a_load_notices_the_checkpoint_of_a_writer_with_live_tensors(dense, tmp_path):
+    save_while_training(dense, tmp_path, isolated=False)
     with pytest.raises(Exception, match="has loaded other moments or master weights"):
         reloaded(dense, tmp_path)
 
 
 @pytest.mark.only("slime-v0.4.0")
 def test_a_dead_persistent_worker_fails_one_write_and_is_replaced(dense, tmp_path):
-    class Actor(slow_writer(tmp_path / "gate", None)):
+    class Actor(slow_writer(tmp_path / "gate")):
         def kill_the_worker(self):
             worker = background._queue()._persistent_caller.process
             worker.kill()
@@ -62,10 +55,11 @@ LAYOUTS = {
 
 
 @pytest.mark.slow
+@pytest.mark.only("slime")
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_other_layouts_reload_and_verify_their_optimizer(dense, tmp_path, name):
     options, layout = LAYOUTS[name]
-    at_save = save_while_training(dense, tmp_path, "optimizer", *options, **layout)
+    at_save = save_while_training(dense, tmp_path, *options, **layout)
     assert differing(at_save, reloaded(dense, tmp_path, *options, **layout)) == []
 
     moment = max(tensor.max() for name, tensor in at_save[0].items() if "exp_avg" in name)
@@ -75,6 +69,7 @@ def test_other_layouts_reload_and_verify_their_optimizer(dense, tmp_path, name):
         reloaded(dense, tmp_path, *options, output="third", **layout)
 
 
+@pytest.mark.only("slime")
 def test_only_what_the_writer_would_share_is_copied(monkeypatch):
     from megatron.core import dist_checkpointing
     from megatron.core.dist_checkpointing.strategies.async_utils import AsyncCallsQueue

@@ -10,15 +10,12 @@ from killed_runs import KilledRun
 from wandb_service import wandb_service
 
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(2 * LIMIT_S)]
 
-#: Without this, Miles' loss gives the samples of a NaN reward's group no advantage, and trains on.
-SPREADS_NAN = ["--normalize-advantages"] * (FRAMEWORK == "miles")
 NAMED = r"sample {0}\.5 \(Sample.index \d+\) has nan in `rewards`".format
 
 
@@ -47,7 +44,7 @@ def started_run(tmp_path, files, *options, cells=1):
 
 @pytest.mark.parametrize("cells", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_nan_reward_is_named_and_its_rollout_is_generated_again_once(tmp_path, cells):
-    with started_run(tmp_path, ["nan-1-a", "nan-2-a", "nan-2-b"], *SPREADS_NAN, cells=cells) as run:
+    with started_run(tmp_path, ["nan-1-a", "nan-2-a", "nan-2-b"], cells=cells) as run:
         status = run.driver.wait(2 * LIMIT_S)
     verdicts = re.findall(r"The run failed: .*", log := run.log.read_text())
     assert status == 1 and len(verdicts) == 3, log[-6000:]
@@ -57,16 +54,6 @@ def test_a_nan_reward_is_named_and_its_rollout_is_generated_again_once(tmp_path,
     assert [event["rollout_id"] for event in run.events("attempt")] == [0, 0, 1, 1], "each step was tried once"
     assert run.events("nodes_suspected") == [] and max(run.complete()) == 1
     assert audit(read_events(run.directory / "events.jsonl"), unfinished=True).problems == []
-
-
-@pytest.mark.slow
-@pytest.mark.only("miles-v0.1.0")
-def test_miles_trains_on_after_a_nan_reward_as_it_does_alone(tmp_path):
-    with started_run(tmp_path, ["nan-1-a"]) as run:
-        run.finish()
-    assert re.search(f"4 samples of this rollout get no gradient, because {NAMED(1)}", run.log.read_text())
-    assert len(run.events("run_started")) == 1
-    assert all(weights.isfinite().all() for weights in run.tensors("actor", 2).values())
 
 
 @pytest.mark.slow
@@ -93,7 +80,7 @@ def test_a_run_saves_and_restarts_while_wandb_is_down(tmp_path, monkeypatch):
     with wandb_service(tmp_path) as (environment, is_down):
         for name, value in (environment | dict(WANDB_INIT_TIMEOUT="20")).items():
             monkeypatch.setenv(name, value)
-        with started_run(tmp_path, ["hold-1", "nan-1-a"], *SPREADS_NAN, *options.split()) as run:
+        with started_run(tmp_path, ["hold-1", "nan-1-a"], *options.split()) as run:
             run.until(lambda: len(run.events("committed")) == 2)
             is_down.set()
             (run.directory / "hold-1").unlink()

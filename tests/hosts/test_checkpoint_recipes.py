@@ -10,7 +10,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow, pytest.mark.timeout(5 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.slow, pytest.mark.timeout(5 * LIMIT_S)]
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ from framework_runs import PLAIN_PYTHON
 
 from trainer_hooks.compare.cli import main
 
+pytestmark = pytest.mark.only("slime")
+
 CONTEXT = 48
 
 
@@ -31,7 +33,6 @@ def record(url):
     return {"samples": samples}
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(1200)
 def test_two_rounds_with_two_servers_of_each_engine_behind_the_router(dense, tmp_path, monkeypatch):
     with sglang_servers.serving(dense / "hf", tmp_path / "log", "--context-length", str(CONTEXT)) as url:

@@ -14,7 +14,7 @@ from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.2.1"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 SECRET = "5ec7e7"
 WANDB_KEY = SECRET.ljust(40, "a")
 

@@ -10,7 +10,7 @@ from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(4 * LIMIT_S)]
 
 
 def test_a_cut_file_is_named_without_a_restart_and_the_offered_rollback_trains(tmp_path, monkeypatch):

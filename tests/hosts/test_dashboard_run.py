@@ -10,18 +10,15 @@ from framework_runs import LIMIT_S
 
 from tests.browser.chromium import CHROMIUM, MISSING, Browser, served
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import IS_MILES_0_2
 from trainer_hooks.report.run_report import run_page
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.only("slime", "miles"),
     pytest.mark.timeout(2 * LIMIT_S),
     pytest.mark.skipif(CHROMIUM is None, reason=MISSING),
 ]
 SCRIPT = f"{SYNTHETIC} --debug-train-only --num-rollout 8 --save-interval 2"
-#: Miles v0.2.1 refuses this option, so its live run has only the page of `megatron-rollout view`.
-CONTROL_PORT = "" if IS_MILES_0_2 else "--control-port 0"
+CONTROL_PORT = "--control-port 0"
 
 
 def check_running(browser, url):
@@ -62,12 +59,10 @@ def test_a_run_is_killed_rolls_back_and_fails(tmp_path):
             with served(run.run) as server:
                 check_running(browser, server.url)
                 browser.leave()
-            if CONTROL_PORT:
-                control = json.loads((run.run / "control.json").read_text())
-                check_running(browser, f"{control['url']}/#{control['token']}")
+            control = json.loads((run.run / "control.json").read_text())
+            check_running(browser, f"{control['url']}/#{control['token']}")
             run.driver.kill()
-        if CONTROL_PORT:
-            browser.wait_for_text("#stale", "To see its state, run: megatron-rollout view /")
+        browser.wait_for_text("#stale", "To see its state, run: megatron-rollout view /")
         with served(run.run) as server:
             browser.open(server.url)
             check_killed(browser, run.run)

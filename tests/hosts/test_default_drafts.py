@@ -15,7 +15,7 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(LIMIT_S + 60)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(LIMIT_S + 60)]
 ROLLOUTS = 3
 GRAMMAR = "(abc|de){6}"
 

@@ -10,23 +10,21 @@ from pathlib import Path
 
 import pytest
 import torch
+from experiment import weights
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks
 from stored_framework_runs import STORED
-from torch.distributed import checkpoint
 
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.job import NO_PROMPTS, make_job, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
-from trainer_hooks.audit import audit
-from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.adapter import installed_adapter
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.settings import Settings
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(4 * LIMIT_S)]
 
 
 def _parse(words):
@@ -67,7 +65,6 @@ def test_a_new_run_in_another_runs_save_is_refused(dense, tmp_path, saves, cells
     assert "has the checkpoints of another run" in parse(dense, f"{saves} {more}")["refusal"]
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize("resume", ["--num-trainer-cells 1 --output-dir {0}/a", "--load {0}/save"])
 def test_a_stored_run_resumes_with_a_moved_model_but_not_with_another_rope(dense, tmp_path, saves, resume):
     more = f"{saves} {resume.format(tmp_path)}"
@@ -90,31 +87,23 @@ def test_the_launcher_scales_the_trainers_rope_without_our_engine(dense, tmp_pat
     assert [hook in parse(job, "")["hooks"] for job in (dense, yarn)] == [False, True]
 
 
-def weights(directory, rollout):
-    reader = checkpoint.FileSystemReader(path_of(directory, rollout))
-    entries = reader.read_metadata().state_dict_metadata.items()
-    tensors = {name: torch.empty(entry.size) for name, entry in entries if name.endswith(("weight", "bias"))}
-    checkpoint.load(tensors, storage_reader=reader)
-    return tensors
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("cells", [True, False], ids=["cells", "no cells"])
-def test_ppo_with_one_save_resumes_both_roles(tmp_path, monkeypatch, cells):
-    """With cells, the actor is killed in rollout 2 and the launcher restarts. Without, an error ends the run there."""
+def test_ppo_with_one_save_resumes_both_roles_without_cells(tmp_path, monkeypatch):
+    """An error ends the first launch in rollout 2."""
     job = make_job(tmp_path / "job")
     (job / "prompts.jsonl").write_text('{"prompt": "abc"}\n' * 8)
     script = Path(framework_module("utils").__path__[0]).parents[1] / "train.py"
     for name, value in forks().variables.items():
         monkeypatch.setenv(name, value)
 
-    def train(run, more="", status=0):
-        more += f""" --advantage-estimator ppo --no-offload-train --debug-train-only --ref-load {job}/iter_0000000
+    def train(run, status=0):
+        more = f"""--advantage-estimator ppo --no-offload-train --debug-train-only --ref-load {job}/iter_0000000
             --prompt-data {job}/prompts.jsonl --input-key prompt --rollout-function-path killed_runs.generate_rollout
-            --output-dir {run} --load {run}/save --save {run}/save --save-interval 1 {"--num-trainer-cells 1" * cells}"""
+            --output-dir {run} --load {run}/save --save {run}/save --save-interval 1"""
         words = options(job, *more.split(), generates=True)
-        if FRAMEWORK == "slime":  # It cannot load a critic from a Hugging Face folder.
-            words[words.index("--load") + 1] = str(job / "missing")
+        words[words.index("--load") + 1] = str(
+            job / "missing"
+        )  # slime cannot load a critic from a Hugging Face folder.
         with (tmp_path / "log").open("w") as log:
             command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", script, *words]
             ended = subprocess.run(command, env=nodes.environment, stdout=log, stderr=log, timeout=LIMIT_S)
@@ -125,16 +114,10 @@ def test_ppo_with_one_save_resumes_both_roles(tmp_path, monkeypatch, cells):
     resumed.mkdir()
     with local_nodes(gpus=1) as nodes:
         train(calm)
-        if cells:
-            train(resumed, "--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:0@2")
-            events = read_events(resumed / "events.jsonl")
-            assert [event["rollout_id"] for event in events if event.kind == "loaded"] == [None, None, 1, 1]
-            assert audit(events).problems == []
-        else:
-            (resumed / "raise-2").touch()
-            train(resumed, status=1)
-            (resumed / "raise-2").rename(resumed / "raise-0")  # A run that started over would fail.
-            train(resumed)
+        (resumed / "raise-2").touch()
+        train(resumed, status=1)
+        (resumed / "raise-2").rename(resumed / "raise-0")  # A run that started over would fail.
+        train(resumed)
     for directory, rows in (("save", 40), ("save_critic", 1)):
         before, expected, got = (
             weights(calm / directory, 1),

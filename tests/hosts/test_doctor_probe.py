@@ -8,7 +8,7 @@ from installed_framework import start
 from scripts import alone
 
 from tests.chaos.testbed.job import options
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.doctor.cli import run_probe
 
@@ -18,7 +18,8 @@ def test_a_tested_framework_passes():
     facts = run_probe(None, "framework", FRAMEWORK)
     assert facts["import"] == "", facts
     refused = [option for option, obstacle in facts["obstacles"].items() if obstacle]
-    assert facts["tested"] and refused == ["--max-rollouts-ahead"] * IS_MILES_0_2 and facts["unread_files"] == [], facts
+    assert facts["tested"] and facts["unread_files"] == [], facts
+    assert refused == (["--max-rollouts-ahead"] if IS_MILES else []), facts
 
 
 def test_a_missing_patch_target_is_named():
@@ -26,8 +27,7 @@ def test_a_missing_patch_target_is_named():
 from trainer_hooks.doctor.probe import framework; facts = framework("{FRAMEWORK}")
 print(facts["obstacles"]["--num-trainer-cells"], facts["obstacles"]["--true-on-policy"], sep="\\n")"""
     output = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=280)
-    is_named = ["train_one_step" in line for line in output.splitlines()[-2:]]
-    assert is_named == [not IS_MILES_0_2, True], output  # That release's own cells do not need the function.
+    assert ["train_one_step" in line for line in output.splitlines()[-2:]] == [True, True], output
 
 
 def test_the_launcher_refuses_the_engine_on_the_frameworks_megatron(dense, monkeypatch):

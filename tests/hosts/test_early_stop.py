@@ -3,7 +3,6 @@
 import os
 import signal
 import time
-from pathlib import Path
 
 import cells
 import pytest
@@ -12,12 +11,10 @@ import worlds
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
-
 PIPELINE = ("--pipeline-model-parallel-size", "2")
 
 
-def interrupted(training):
+def interrupted(training, passes):
     class Interrupted(worlds.TrainActor):
         """Cell 1 dies once cell 0 is in its first training or logprob pass, which lasts until the step is aborted."""
 
@@ -25,7 +22,6 @@ def interrupted(training):
             def before_forward(module, inputs):
                 if self._attempt != 1 or torch.is_grad_enabled() != training:
                     return
-                passes = Path(self.args.output_dir, "passes")
                 if self.cell == 1:
                     while not passes.exists():
                         time.sleep(0.01)
@@ -54,7 +50,9 @@ def test_survivors_stop_at_the_first_opportunity(dense, reference, tmp_path, tra
         more = (*more, "--use-kl-loss", "--kl-loss-coef", "0.5", "--ref-load", str(reference))
     options = dict(size=size, rollouts=1, wait=True)
     baseline = cells.train_in_cells(dense, tmp_path / "baseline", *more, **options)
-    run = cells.train_in_cells(dense, tmp_path / "killed", *more, actor=interrupted(training), **options)
+    run = cells.train_in_cells(
+        dense, tmp_path / "killed", *more, actor=interrupted(training, tmp_path / "passes"), **options
+    )
     assert (run.problems, run.counts["cell_dead"]) == ([], 1)
-    assert len((tmp_path / "killed/passes").read_text()) == passes
+    assert len((tmp_path / "passes").read_text()) == passes
     assert [worlds.distance(baseline.weights[0], weights) for weights in run.weights] == [0, 0]

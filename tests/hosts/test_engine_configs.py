@@ -23,8 +23,6 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
-
 ROOT = Path(__file__).parents[2]
 #: The server's options for layout and memory. The benchmark gets the same values.
 PLACE = ("tp_size", "pp_size", "attention_dp", "dp_size", "nnodes", "mem_fraction_static", "max_total_tokens")
@@ -88,7 +86,7 @@ def unasked_with(job, more):
         del live[live.index(flag) : live.index(flag) + 2]
     sys.argv = ["train.py", *options(job, *live, "--rollout-backend", "megatron", *more.split(), generates=True)]
     install(scripts.ADAPTER)
-    return unasked(framework_module("utils.arguments").parse_args())
+    return unasked(scripts.parse_args())
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -102,6 +100,7 @@ def test_what_a_framework_derives_does_not_change_the_engine(experts, more):
     assert scripts.alone(unasked_with, experts, more) == {}
 
 
+@pytest.mark.only("slime")
 def test_a_server_that_follows_the_derived_flag_is_noticed(experts, monkeypatch):
     """This also fails with an SGLang for which the framework derives nothing."""
     parse = server_args.parse
@@ -116,7 +115,7 @@ def test_a_server_that_follows_the_derived_flag_is_noticed(experts, monkeypatch)
     assert scripts.alone(unasked_with, experts, "--colocate") == {"use_cuda_graphs_for_non_decode_steps": (False, True)}
 
 
-@pytest.mark.only("slime")  # The table of Miles is that of a release which builds its servers' commands elsewhere.
+@pytest.mark.only("slime")
 @pytest.mark.timeout(1200)
 def test_every_accepted_script_gets_the_benchmarks_engine(monkeypatch):
     monkeypatch.setattr(scripts, "estimate_memory", unasked)  # It gets the options of each accepted script.

@@ -1,4 +1,4 @@
-"""--true-on-policy with the frameworks' own layers for Qwen3.5 and Qwen3-Next, whose fla is a fake in plain torch."""
+"""--true-on-policy with slime's own layers for Qwen3.5 and Qwen3-Next, whose fla is a fake in plain torch."""
 
 import json
 from collections import Counter
@@ -25,7 +25,7 @@ from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 pytestmark = [
-    pytest.mark.only("slime", "miles-v0.1.0"),
+    pytest.mark.only("slime"),
     pytest.mark.timeout(LIMIT_S + 60),
     pytest.mark.transformer_engine,
 ]

@@ -70,7 +70,6 @@ def tied_job(directory):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-v0.1.0", "miles-v0.2.1")
 def test_an_export_has_the_trainers_logprobs_and_equals_that_of_an_evaluation(tmp_path):
     job, run = tied_job(tmp_path / "job"), tmp_path / "run"
     train(job, f"--run-dir {run} --no-lean-steps")
@@ -104,7 +103,6 @@ async def reward(args, sample, **_):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles")
 def test_a_run_that_was_stopped_in_an_evaluation_is_exported_and_repeats_it(tmp_path, monkeypatch):
     job = make_job(tmp_path / "job")
     (job / "held_out.jsonl").write_text(json.dumps({"prompt": "abc", "answer": "held out"}))

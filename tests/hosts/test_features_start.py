@@ -8,23 +8,20 @@ from installed_framework import start
 from scripts import alone
 
 from tests.chaos.testbed.job import options
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.train_host import live_options
 
 pytestmark = pytest.mark.contract
 
 ENGINE = "--rollout-backend megatron"
 CELLS = "--num-trainer-cells 2 --actor-num-gpus-per-node 2"
-if IS_MILES_0_2:  # Its own cells take one step per rollout, and cannot be colocated.
-    CELLS += " --global-batch-size 16 --use-dynamic-batch-size --max-tokens-per-gpu 256"
-COLOCATED = "--colocate" + " --num-trainer-cells 1" * IS_MILES_0_2
 STARTS = {
     "engine": ENGINE,
     "engine with fault tolerance": f"{ENGINE} --use-fault-tolerance",
     "cells with SGLang": f"{CELLS} --rollout-backend sglang",
-    "colocated cells with partial rollouts": f"{ENGINE} {CELLS} {COLOCATED} --partial-rollout",
+    "colocated cells with partial rollouts": f"{ENGINE} {CELLS} --colocate --partial-rollout",
     "true on policy in cells": f"{ENGINE} {CELLS} --true-on-policy",
-    "lean steps": f"{ENGINE} {CELLS * (not IS_MILES_0_2)} --lean-steps --use-kl-loss --kl-loss-coef 0 --low-memory-logprobs",
+    "lean steps": f"{ENGINE} {CELLS} --lean-steps --use-kl-loss --kl-loss-coef 0 --low-memory-logprobs",
 }
 
 

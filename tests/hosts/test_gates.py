@@ -1,5 +1,6 @@
 """What the launcher refuses or turns off, with the frameworks' own parsers and files. Nothing is trained."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,6 @@ from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.releases import training_step
 
 slime = pytest.mark.only("slime")
-with_our_cells = pytest.mark.only("slime", "miles-v0.1.0")
 
 CHECKOUT = Path(framework_module("utils.arguments").__file__).parents[2]
 TWO_CELLS, LOW_MEMORY = "--num-trainer-cells 2", "--low-memory-logprobs"
@@ -30,6 +30,10 @@ def is_known(function):
     return training_step.is_known_function(function)
 
 
+def has_lean_steps(started):
+    return re.search(r"Lean steps: +(on|off)", started.messages)[1] == "on"
+
+
 @pytest.fixture
 def launch(dense, tmp_path):
     """Provide a function that takes further options through the launcher. The testbed does not vouch for `mine`."""
@@ -42,30 +46,33 @@ def test_the_listed_functions_are_those_of_the_tested_release():
     assert shipped and [function for function in shipped if not alone(in_checkout, is_known, function)] == []
 
 
-@with_our_cells
 @pytest.mark.parametrize(
     "code",
-    ["--spec mine layers", "--rollout-data-postprocess-path mine.change", "--custom-megatron-init-path mine.init"],
+    [
+        "--spec mine layers",
+        pytest.param("--rollout-data-postprocess-path mine.change", marks=slime),
+        pytest.param("--custom-megatron-init-path mine.init", marks=slime),
+    ],
 )
 def test_unread_code_needs_the_flag_for_several_cells_and_low_memory_logprobs(launch, tmp_path, code):
     error = launch(f"{code} {TWO_CELLS} {LOW_MEMORY}").error
-    assert error.startswith(f"{TWO_CELLS} cannot run this") and f"; {LOW_MEMORY} cannot run this" in error
-    assert error.count(code) == error.count(TRUST_STEP) == 2 and not (tmp_path / "run").exists()
+    is_ours = FRAMEWORK == "slime"  # Miles has its own low-memory logprobs.
+    assert error.startswith(f"{TWO_CELLS} cannot run this") and (f"; {LOW_MEMORY} cannot run this" in error) == is_ours
+    assert error.count(code) == error.count(TRUST_STEP) == 1 + is_ours and not (tmp_path / "run").exists()
     trusted = launch(f"{code} {TWO_CELLS} {LOW_MEMORY} {TRUST_STEP}")
-    assert trusted.error == "" and "data-parallel group" in trusted.messages and "plain softmax" in trusted.messages
+    assert trusted.error == "" and "data-parallel group" in trusted.messages
+    assert ("plain softmax" in trusted.messages) == is_ours
 
 
-@with_our_cells
 def test_an_unread_spec_gets_one_cell_but_omits_nothing(launch):
     started = launch(f"--spec mine layers {LEAN}")
-    assert started.error == "" and not started.options["lean_steps"] and "--spec mine layers" in started.messages
+    assert started.error == "" and not has_lean_steps(started) and "--spec mine layers" in started.messages
 
 
-@with_our_cells
 def test_a_shipped_spec_and_a_reward_function_need_no_flag(launch):
-    code = f"--spec {FRAMEWORK}_plugins.models.qwen3_5 get_qwen3_5_spec --custom-rm-path mine.reward"
+    code = f"--spec {FRAMEWORK}_plugins.models.qwen3_5 get_qwen3_5_spec --custom-rm-path os.getcwd"
     started = launch(f"{code} --lean-steps {TWO_CELLS} {LOW_MEMORY}")
-    assert started.error == "" and started.options["lean_steps"] and "not read" not in started.messages
+    assert started.error == "" and has_lean_steps(started) and "not read" not in started.messages
 
 
 @slime

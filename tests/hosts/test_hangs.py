@@ -17,7 +17,7 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(LIMIT_S + 60)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(LIMIT_S + 60)]
 
 
 def survive(directory, scenarios, rollouts, options=""):
@@ -37,7 +37,6 @@ def server_deaths(events):
     return [event for event in events if event.kind == "cell_dead" and event["side"] == "rollout"]
 
 
-@pytest.mark.only("slime")
 def test_servers_of_two_ranks_compute_nan_stop_and_hang(tmp_path):
     events = survive(tmp_path, "server-nan server-stopped server-hangs server-rank-hangs", 9)
     nan, stopped, hung, one_hung = server_deaths(events)
@@ -46,18 +45,11 @@ def test_servers_of_two_ranks_compute_nan_stop_and_hang(tmp_path):
     assert "--watchdog-timeout" in one_hung["cause"] and "_keep_the_gil" in one_hung["stacks"]
 
 
-@pytest.mark.only("slime")
 def test_a_trainer_rank_hangs_and_the_rollout_manager_stops(tmp_path):
     events = survive(tmp_path, "trainer-hangs manager-stopped", 8, f"--save {tmp_path}/saved --save-interval 2")
     (hung,) = [event for event in events if event.kind == "cell_dead" and event["cause"] == "hang"]
     assert "before_step" in hung["stacks"]
     assert sum(event.kind == "manager_dead" for event in events) == 1
-
-
-@pytest.mark.only("miles-v0.1.0")
-def test_a_server_of_miles_computes_nan_and_another_hangs(tmp_path):
-    nan, hung = server_deaths(survive(tmp_path, "server-nan server-hangs", 5))
-    assert "finite" in nan["cause"] and "--watchdog-timeout" in hung["cause"]
 
 
 def test_the_frameworks_own_health_check_does_no_harm(tmp_path):
@@ -106,14 +98,7 @@ def run_without_cells(directory, monkeypatch, faults, options=""):
     return status, [int(path.read_text()) for path in sorted(directory.glob("listed-*"))]
 
 
-@pytest.mark.only("slime")
 def test_without_cells_slime_replaces_a_killed_and_a_stopped_server(tmp_path, monkeypatch):
     faults = [psutil.Process.kill, lambda server: server_faults.inflict(server, "stopped")]
     found = run_without_cells(tmp_path, monkeypatch, faults, "--use-fault-tolerance")
     assert found == (0, [2, 1, 1]), (tmp_path / "log").read_text()[-4000:]
-
-
-@pytest.mark.only("miles")  # slime always restarts its servers.
-def test_without_cells_and_restarts_the_rollout_finishes_and_the_update_ends_the_run(tmp_path, monkeypatch):
-    found = run_without_cells(tmp_path, monkeypatch, [psutil.Process.kill])
-    assert found == (1, [2, 1]), (tmp_path / "log").read_text()[-4000:]

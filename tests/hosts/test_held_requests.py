@@ -12,7 +12,7 @@ from aiohttp.test_utils import TestServer
 
 from trainer_hooks.frameworks.servers.router import hold_requests
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 
 def test_each_client_waits_before_it_sends(monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.image.jobs import Image, Job
 from megatron_rollout.runtime.threads import wait_until
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.slow]
 SCRIPT = """
 import os, pathlib, subprocess, time
 import ray

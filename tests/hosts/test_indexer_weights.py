@@ -2,13 +2,10 @@
 
 from types import SimpleNamespace
 
-import pytest
 import torch
 from framework_modules import framework_module
 
 from megatron_rollout.model.indexer_config import IndexerConfig
-
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
 
 
 def test_the_frameworks_converter_gives_our_names():

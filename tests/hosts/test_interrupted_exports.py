@@ -11,7 +11,7 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.arguments import run_point
 from trainer_hooks.export.cli import export
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.2.1"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
 SCRIPT = f"{SYNTHETIC} {GATES} --debug-train-only --num-rollout 2 --save-interval 1 --update-weight-buffer-size 20000"
 
 

@@ -1,25 +1,22 @@
 """The framework's own script keeps the same checkpoints with cells as without, also with saves for recovery."""
 
 import os
-import re
 import signal
 import sys
 from pathlib import Path
 
 import pytest
 import torch
-from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks, running
 from killed_runs import Kill, KilledRun
 
 from tests.chaos.testbed.job import NO_PROMPTS, make_job
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow, pytest.mark.timeout(3 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.slow, pytest.mark.timeout(3 * LIMIT_S)]
 ROLLOUTS = 8
 ASYNC = f"--num-rollout {ROLLOUTS} --async-save --use-persistent-ckpt-worker"
 
@@ -97,7 +94,6 @@ def test_the_recipe_with_a_critic_and_kills_leaves_the_scripts_checkpoints(job, 
     assert [kept(tmp_path / role) for role in roles] == [[3, 7], [3, 7]]
 
 
-@pytest.mark.only("slime")
 def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster):
     run = KilledRun(job, tmp_path, cluster, ("actor",), *f"{ASYNC} --save-interval 2".split())
     for name in ("stall", "hold-2", "hold-3", "hold-4", "raise-6"):
@@ -140,32 +136,3 @@ def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster
     finally:
         run.driver.kill()
     assert before and all(torch.equal(one, before[name]) for name, one in run.tensors("actor", 3).items())
-
-
-def generate_rollout(args, rollout_id, data_source, evaluation=False):
-    """Fail unless the prompts are this rollout's, and return synthetic samples."""
-    assert data_source.get_samples(2)[0][0].index == 8 * rollout_id
-    saved = torch.load(Path(args.hf_checkpoint).parents[1] / "job/0.pt", weights_only=False)["samples"]
-    samples = list(map(framework_module("utils.types").Sample.from_dict, saved))
-    return [samples[:4], samples[4:8]]
-
-
-@pytest.mark.only("miles-v0.1.0")
-def test_the_same_command_resumes_although_its_script_draws_a_new_save(tmp_path):
-    from trial_shell import CHECKOUT, shell
-
-    with shell(tmp_path) as terminal:
-        root, script = terminal.root, terminal.checkout / "scripts/run_qwen3_4b.py"
-        command = f"""python3 -m trainer_hooks.{FRAMEWORK} {script} --model-dir {root}/models --data-dir {root}/datasets
-            --output-dir {tmp_path}/saves -- --num-trainer-cells 1 --output-dir {tmp_path}/run
-            --context-parallel-size 1 --debug-train-only --rollout-function-path {__name__}.generate_rollout
-            --debug-exit-after-rollout 4"""
-        scripts = [script, CHECKOUT / "miles/utils/external_utils/command_utils.py"]
-        for number in range(3):
-            with terminal.run(re.sub(r"\s+", " ", command), scripts, log := tmp_path / f"{number}.log") as process:
-                assert process.wait(LIMIT_S) == 0, log.read_text()[-4000:]
-            assert log.read_text().count("Its next checkpoints go to the new --save") == bool(number)
-    events = read_events(tmp_path / "run/events.jsonl")
-    assert [event["rollout_id"] for event in events if event.kind == "loaded"] == [None, 3, 7]
-    assert audit(events, unfinished=True).problems == []
-    assert [kept(one) for one in sorted(tmp_path.glob("saves/*/checkpoints"))] == [[3], [7], [11]]

@@ -15,7 +15,7 @@ from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 #: The timeout then no longer grows to three attempts, so two failures reach it.
 _HASTE = "from trainer_hooks.cells import recovery_deadline\nrecovery_deadline.SLOWEST = 0\n"
@@ -30,7 +30,6 @@ def test_the_run_restarts_from_its_last_trained_rollout(tmp_path, monkeypatch):
     more = f"""--num-rollout 4 --num-trainer-cells 2 --recovery-timeout 0.001 --output-dir {tmp_path}
         --save {tmp_path}/save --save-interval 100
         --inject-fault forward:exception:trainer:1@2 --inject-fault backward:exception:trainer:1@2"""
-    more += " --disable-rollout-global-dataset" * (FRAMEWORK == "miles")  # The job has no prompt file.
     command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", script, *options(job, *more.split(), gpus=2)]
     for name, value in forks().variables.items():
         monkeypatch.setenv(name, value)

@@ -1,4 +1,4 @@
-"""The real launcher in front of the released frameworks, on Ray, with a real router and real servers."""
+"""The real launcher in front of slime, on Ray, with a real router and real servers."""
 
 import pytest
 from framework_runs import LIMIT_S
@@ -7,7 +7,7 @@ from launched import PROTECTED, train
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import iter_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(LIMIT_S + 60)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(LIMIT_S + 60)]
 
 
 @pytest.mark.contract
@@ -17,12 +17,6 @@ def test_cells_survive_the_death_of_the_sending_cell_and_of_a_server(tmp_path):
     assert (tmp_path / "job/protected").exists()
     report = audit(iter_events(tmp_path / "events/events.jsonl"), heals=1)
     assert report.problems == [] and report.counts["cell_dead"] == 2
-
-
-@pytest.mark.only("miles-v0.1.0")
-def test_colocated_cells_survive_a_death_in_a_weight_update(tmp_path):
-    train(tmp_path, "--num-trainer-cells 2 --colocate --inject-fault refit:SIGKILL:trainer:1@0", 3)
-    assert audit(iter_events(tmp_path / "events/events.jsonl"), heals=1).problems == []
 
 
 def test_rollouts_with_a_token(tmp_path):

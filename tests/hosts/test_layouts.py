@@ -10,17 +10,15 @@ import pytest
 import torch
 import torch.distributed as dist
 from delta_job import delta_options, replace_by_delta
-from environment import RELEASE
+from framework_modules import framework_module
 from megatron.core.dist_checkpointing.dict_utils import nested_values
 from megatron.core.dist_checkpointing.mapping import ShardedTensor, apply_factories
 from one_step import ONE_STEP, StepActor, batch_of, make_job
 from trial_runs import with_transformer_engine
-from worker_ranks import after_one_step
 from worlds import Harness, World, answers, call, without_failures
 
-from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.experts import replace_by_experts
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.inherited_faults import handle_inherited_faults
 
@@ -41,7 +39,6 @@ LAYOUTS = {
 }
 LAYOUTS["tp, whole experts"] = 2, f"{LAYOUTS['tp'][1]} --expert-tensor-parallel-size 1"
 LAYOUTS["tp and ep"] = 2, f"{LAYOUTS['tp, whole experts'][1]} {LAYOUTS['ep'][1]}"  # As in the example scripts.
-HAS_OLD_MEGATRON = RELEASE == "miles-v0.1.0"
 
 
 def shards_of(model):
@@ -55,6 +52,8 @@ class LayoutActor(StepActor):
     """Returns its gradient as parts of the whole model's tensors."""
 
     def init(self, args, role, *arguments, **options):
+        if FRAMEWORK == "miles":  # The job has no checkpoint whose names of tensors could be out of date.
+            framework_module("backends.megatron_utils.checkpoint").assert_linear_attn_checkpoint_is_current = bool
         start = super().init(args, role, *arguments, **options)
         if role == "critic" or FRAMEWORK == "miles":  # These load nothing, and initial values depend on the layout.
             self._set_seeded_weights()
@@ -102,7 +101,7 @@ def gradient(tmp_path_factory):
         return job
 
     @functools.cache
-    def gradient(family, role, layout, prepare=handle_inherited_faults):
+    def gradient(family, role, layout):
         ranks, of_layout = LAYOUTS[layout]
         of_family = {"qwen3": "", "qwen3_moe": "--moe-grouped-gemm"}.get(family) or ""
         of_family += delta_options(FRAMEWORK, family) if family not in ("qwen3", "qwen3_moe") else ""
@@ -110,12 +109,9 @@ def gradient(tmp_path_factory):
             role == "critic"
         )
         options = functools.partial(with_transformer_engine, gpus=ranks)
-        if IS_MILES_0_2:
-            words, log = options(job_of(family), *more.split(), "--no-offload-train"), job_of(family) / "ranks.log"
-            return sum(after_one_step(LayoutActor, words, role, ranks, log, "shards"), [])
         with Harness(job_of(family), *more.split(), options=options, add=add_launcher_arguments) as host:
-            prepare(host.args)
             host.args.offload_train = False
+            handle_inherited_faults(host.args)
             host.worlds = [World(LayoutActor, host.args_of(role), ranks, host.log, role)]
             without_failures(answers(host.worlds))
             call(host.worlds, "train", 0, batch_of(host))
@@ -144,7 +140,7 @@ def cases():
         for role in ("actor", "critic") if family in ("qwen3", "qwen3_5_moe") else ("actor",):
             layouts = ["packed", "tp", "cp", "pp"]
             if "moe" in family or "next" in family:
-                layouts += ["ep", "tp and ep", *["tp, whole experts"] * (not HAS_OLD_MEGATRON)]
+                layouts += ["ep", "tp and ep", "tp, whole experts"]
             for layout in layouts:
                 is_quick = (family, role, layout) in (("qwen3", "critic", "tp"), ("qwen3_5", "actor", "cp"))
                 yield pytest.param(family, role, layout, marks=[] if is_quick else [pytest.mark.slow])
@@ -156,11 +152,3 @@ def test_a_layout_gives_the_gradient_of_one_rank(gradient, family, role, layout)
     error, key = largest_error(gradient(family, role, layout), gradient(family, role, "one rank"))
     print(f"\nlayout error: {family} {role} {layout}: {error:.1e} in {key}")
     assert error <= TOLERANCE
-
-
-@pytest.mark.only("miles-v0.1.0")
-def test_whole_experts_without_ep_are_refused_because_their_gradient_is_wrong(gradient):
-    uncorrected = gradient("qwen3_moe", "actor", "tp, whole experts", prepare=lambda args: None)
-    assert largest_error(uncorrected, gradient("qwen3_moe", "actor", "one rank"))[0] > 0.1
-    with pytest.raises(ConfigError, match="does not sum the experts' gradients.*raise --expert-model-parallel-size"):
-        gradient("qwen3_moe", "actor", "tp, whole experts")

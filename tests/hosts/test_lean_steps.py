@@ -3,7 +3,6 @@
 import os
 import random
 import re
-import shutil
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -16,11 +15,10 @@ from checkpoint_writer import allow_saves
 from framework_runs import LIMIT_S, running
 from interpreted_kernels import use_interpreter
 from moe_job import make_moe_job
-from worlds import IS_MILES, Harness, TrainActor, World, answers, call, distance, without_failures
+from worlds import Harness, TrainActor, World, answers, call, distance, without_failures
 
 from tests.chaos.slime import weights as exported_weights
 from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.init_hooks import add_init_hook
@@ -29,7 +27,7 @@ from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted,
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 slow = pytest.mark.slow
 
@@ -55,7 +53,7 @@ def write_job(directory, experts=0):
             if experts:
                 chosen = rng.random((len(sample["tokens"]) - 1, 2, experts)).argsort()[..., :2]
                 chosen = chosen.astype(np.int32)
-                sample["rollout_routed_experts"] = torch.tensor(chosen) if FRAMEWORK == "slime" else chosen
+                sample["rollout_routed_experts"] = torch.tensor(chosen)
         torch.save(saved, directory / f"{rollout}.pt")
     return directory
 
@@ -116,7 +114,7 @@ def result_of(ranks):
 
 
 def stock_options(job, more):
-    return f"{STOCK} {f'--ref-load {job}/hf' * (FRAMEWORK == 'slime')} --num-rollout {ROLLOUTS} {more}".split()
+    return f"{STOCK} --ref-load {job}/hf --num-rollout {ROLLOUTS} {more}".split()
 
 
 def without_cells(job, more, *, size=1, rollouts=range(ROLLOUTS), prepare=lambda args: None):
@@ -186,12 +184,12 @@ def test_one_cell_trains_the_stock_options_to_the_bit_with_a_fraction_of_the_pas
     )
     assert_same_meaning(stock, found)
     assert found.having("train/kl_loss") == found.having("train/ppo_kl") == found.having("rollout/returns") == COMPLETE
-    assert bool(found.having(f"train/ppo_kl{OF_TRAINED}")) != IS_MILES, "Miles has lost the pass that it needs"
+    assert found.having(f"train/ppo_kl{OF_TRAINED}")
     lean = sorted(set(range(ROLLOUTS)) - {*COMPLETE, WITHOUT_SIGNAL})
     assert found.having(f"train/entropy_loss{OF_TRAINED}") == found.having(f"rollout/returns{OF_TRAINED}") == lean
     assert [layer_runs(found, rollout) for rollout in COMPLETE] == [layer_runs(stock, 0)] * len(COMPLETE)
     runs = {(layer_runs(stock, rollout), layer_runs(found, rollout)) for rollout in lean}
-    assert runs == {(48, 16) if FRAMEWORK == "slime" else (64, 16)}
+    assert runs == {(48, 16)}
 
 
 @slow
@@ -201,46 +199,33 @@ def test_without_cells_only_the_passes_are_omitted(job, stock):
     assert_same_meaning(stock, found)
     assert found.having("train/kl_loss") == COMPLETE and len(found.having("train/entropy_loss")) == ROLLOUTS
     assert (layer_runs(found, 10), layer_runs(found, 11)) == (layer_runs(stock, 10), 32)
-    for name in ("train/ppo_kl", "train/pg_clipfrac", *["train/ess_ratio"] * IS_MILES):
-        assert found.having(name) == (COMPLETE if IS_MILES else list(range(ROLLOUTS)))
+    for name in ("train/ppo_kl", "train/pg_clipfrac"):
+        assert found.having(name) == list(range(ROLLOUTS))
 
 
 @slow
 @pytest.mark.parametrize("cells", [1, 2])
 def test_with_dump_details_the_passes_are_omitted_and_every_sample_is_dumped(job, tmp_path, cells):
-    """Miles' `run_qwen3_dense.py` passes this option for Miles' own dashboard."""
     details = tmp_path / "details"
     found, counts = in_cells(job, tmp_path / "run", f"--dump-details {details}", cells=cells, rollouts=range(2))
     assert "samples skipped" not in counts
     if cells == 1:
-        assert (layer_runs(found, 0), layer_runs(found, 1)) == (48 if FRAMEWORK == "slime" else 64, 32)
-    if FRAMEWORK == "slime":
-        dumps = [torch.load(path, weights_only=False) for path in details.glob("train_data/1-cell*.pt")]
-        assert sum(len(dump["samples"]) for dump in dumps) == 16
-        return
-    from miles.dashboard.dump_reader import DumpReader
-
-    (details / "rollout_data").mkdir(exist_ok=True)
-    for rollout in range(2):  # The rollout manager would write these.
-        shutil.copy(job / f"{rollout}.pt", details / "rollout_data")
-    reader = DumpReader(details)
-    assert reader.rollout_ids().train == [0, 1]
-    complete, lean = (reader.load_joined(rollout).train_rows.values() for rollout in range(2))
-    assert [row.log_probs is None for row in (*complete, *lean)] == [False] * 16 + [True] * 16
-    assert reader.summary(1)["raw_reward"].null_count() == 0
+        assert (layer_runs(found, 0), layer_runs(found, 1)) == (48, 32)
+    dumps = [torch.load(path, weights_only=False) for path in details.glob("train_data/1-cell*.pt")]
+    assert sum(len(dump["samples"]) for dump in dumps) == 16
 
 
-REFERENCE, OLD, ZEROS = Work.REFERENCE, Work.OLD_LOGPROBS, Work.ZEROS
-#: The further options, and what a lean rollout omits in Miles. slime omits the old-logprob pass on its own.
+REFERENCE, ZEROS = Work.REFERENCE, Work.ZEROS
+#: The further options, and what a lean rollout omits. slime omits the old-logprob pass on its own.
 CASES = {
-    "tis": ("--use-tis", {REFERENCE, OLD, ZEROS}),
+    "tis": ("--use-tis", {REFERENCE, ZEROS}),
     "two steps": ("--global-batch-size 8", {REFERENCE, ZEROS}),
-    "kl loss": ("--kl-loss-coef 0.1", {OLD}),
-    "new reference": ("--ref-update-interval 3", {REFERENCE, OLD, ZEROS}),
-    "gspo": ("--advantage-estimator gspo", {REFERENCE, OLD, ZEROS}),
-    "pp": ("--pipeline-model-parallel-size 2", {REFERENCE, OLD, ZEROS}),
+    "kl loss": ("--kl-loss-coef 0.1", set()),
+    "new reference": ("--ref-update-interval 3", {REFERENCE, ZEROS}),
+    "gspo": ("--advantage-estimator gspo", {REFERENCE, ZEROS}),
+    "pp": ("--pipeline-model-parallel-size 2", {REFERENCE, ZEROS}),
     "routing replay": ("--use-routing-replay", {REFERENCE, ZEROS}),
-    "rollout routing replay": ("--use-rollout-routing-replay", {REFERENCE, OLD, ZEROS}),
+    "rollout routing replay": ("--use-rollout-routing-replay", {REFERENCE, ZEROS}),
 }
 
 
@@ -256,7 +241,7 @@ def test_the_weights_are_equal_to_the_bit_and_the_announced_work_is_omitted(requ
     assert largest_difference(expected, found) == 0
     assert_same_meaning(expected, found)
     (needs,) = announced
-    assert set(omitted(needs)) == expected_work - ({OLD} if FRAMEWORK == "slime" else set())
+    assert set(omitted(needs)) == expected_work
     assert layer_runs(expected, 1) == 16 * (2 + len(needs.keys() - {ZEROS}))
     kept_passes = len(needs.keys() - {ZEROS, *omitted(needs)})
     assert layer_runs(found, 1) == (8 if ZEROS in expected_work else 16) * (2 + kept_passes)
@@ -361,9 +346,8 @@ def test_the_frameworks_own_script_omits_what_the_launcher_announces(job, script
     cell = f"--num-trainer-cells 1 --output-dir {tmp_path}/run" * has_cell
     (expected, of_framework), (found, steps) = script_alone, run_script(job, tmp_path, f"{LEAN} {cell}")
     assert distance(expected, found) == 0 < distance(expected, exported_weights(job / "hf"))
-    passes = {REFERENCE: "perf/ref_log_probs_time"} | ({OLD: "perf/log_probs_time"} if IS_MILES else {})
-    for metric in (*passes.values(), "train/kl_loss"):
+    for metric in ("perf/ref_log_probs_time", "train/kl_loss"):
         assert steps[metric] == COMPLETE and of_framework[metric] == list(range(ROLLOUTS))
     assert (f"train/entropy_loss{OF_TRAINED}" in steps) == has_cell
     (said,) = re.findall(rf"{LEAN} omits (.*) in 9 of 10 rollouts", (tmp_path / "log").read_text())
-    assert {work for work in Work if work.value in said} == {*passes, *[ZEROS] * has_cell}
+    assert {work for work in Work if work.value in said} == ({REFERENCE, ZEROS} if has_cell else {REFERENCE})

@@ -9,12 +9,11 @@ from moe_job import make_moe_job
 from unrounded_gradient import use_unfused_cross_entropy
 from worlds import Harness, TrainActor, call
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import IS_MILES
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
-
+SLOW = [pytest.mark.slow, pytest.mark.only("slime")]
 ROLLOUTS, GROUPS, ANSWERS = 2, 4, 3
 COMMON = f"""--rollout-batch-size {GROUPS} --n-samples-per-prompt {ANSWERS} --global-batch-size {GROUPS * ANSWERS}
     --log-multi-turn --rollout-max-response-len 30 --use-tis"""
@@ -84,14 +83,14 @@ def in_cells(job, output, options, **layout):
 @pytest.mark.parametrize(
     ("cells", "size", "more"),
     [
-        pytest.param(1, 2, LEAN, marks=pytest.mark.slow),
+        pytest.param(1, 2, LEAN, marks=SLOW),
         (2, 2, UNMASKED),
-        pytest.param(2, 2, LEAN, marks=pytest.mark.slow),
-        pytest.param(3, 1, UNMASKED, marks=pytest.mark.slow),
+        pytest.param(2, 2, LEAN, marks=SLOW),
+        pytest.param(3, 1, UNMASKED, marks=SLOW),
     ],
 )
 def test_no_metric_depends_on_the_cells_or_their_padding(job, tmp_path, cells, size, more):
-    options = f"{COMMON} {more} {f'--ref-load {job}/hf' * (FRAMEWORK == 'slime')}".split()
+    options = f"{COMMON} {more} --ref-load {job}/{'iter_0000000' if IS_MILES else 'hf'}".split()
     expected = list(on_one_rank(job, [word for word in options if word != LEAN]))
     logged, padding = in_cells(job, tmp_path, options, cells=cells, size=size)
     assert (padding > 0) == (size > 1)

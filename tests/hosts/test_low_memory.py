@@ -1,8 +1,7 @@
-"""With --low-memory-logprobs, the framework's trainer takes the step that it takes alone. `-s` prints the errors."""
+"""With --low-memory-logprobs, slime's trainer takes the step that it takes alone. `-s` prints the errors."""
 
 import copy
 import functools
-import importlib
 import inspect
 
 import pytest
@@ -20,14 +19,12 @@ from one_step import (
     step_alone,
 )
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.rank.low_memory import _columns
 from trainer_hooks.samples.zero_advantages import SKIP
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
-ALL = ("slime", "miles")
 #: These run the reference, old-policy and training passes.
 THREE_PASSES = "--rollout-temperature 0.8 --entropy-coef 0.01 --use-kl-loss --kl-loss-coef 0.1 --use-rollout-entropy"
 #: These are two values of float32 away from 0.8.
@@ -36,26 +33,23 @@ PACKED = f"{THREE_PASSES} --use-dynamic-batch-size --max-tokens-per-gpu 128"
 SFT = "--loss-type sft_loss --calculate-per-token-loss --disable-compute-advantages-and-returns"
 CP2 = "--context-parallel-size 2 --cp-comm-type all_gather"
 ALLGATHER_CP = f"{CP2} --allgather-cp --custom-megatron-init-path {__name__}.without_attention"
-WITH_CENTERING = ("slime",)
-#: The job, its options, the ranks, and the frameworks that have these options.
+#: The job, its options and the ranks.
 CASES = {
-    "one rank": ("plain", f"{PACKED} --custom-megatron-init-path {__name__}.halve_entropy_coef", 1, ALL),
-    "plain": ("plain", "", 1, ALL[1:]),
-    "tp": ("tied", f"{PACKED} --tensor-model-parallel-size 2 --sequence-parallel --use-tis", 2, ALL),
-    "pp": ("tied", f"{PACKED} --pipeline-model-parallel-size 2 --advantage-estimator gspo", 2, ALL),
-    "cp": ("plain", f"{THREE_PASSES} {CP2}", 2, ALL),
-    "allgather": ("plain", f"{THREE_PASSES} {ALLGATHER_CP}", 2, ALL),
-    "allgather, sft": ("plain", f"{SFT} {ALLGATHER_CP}", 2, ALL),
-    "bshd": ("plain", f"{THREE_PASSES} --qkv-format bshd --micro-batch-size 4", 1, ALL[1:]),
-    "recomputed": ("plain", f"{PACKED} --recompute-loss-function --log-probs-chunk-size 16", 1, ALL),
-    "sft": ("plain", SFT, 1, ALL),
-    "critic": ("plain", "--advantage-estimator ppo --rollout-temperature 0.8", 1, ALL[:1]),
-    "distillation": ("plain", "--use-opd --opd-type megatron --opd-teacher-load {reference}", 1, ALL[:1]),
-    "centering": ("centered", f"{SCORE_CENTERING} {PACKED}", 1, WITH_CENTERING),
-    "centering, tp": ("centered", f"{SCORE_CENTERING} --tensor-model-parallel-size 2", 2, WITH_CENTERING),
-    "centering, cp": ("centered", f"{SCORE_CENTERING} {CP2}", 2, WITH_CENTERING),
-    "centering, allgather": ("centered", f"{SCORE_CENTERING} {ALLGATHER_CP}", 2, WITH_CENTERING),
-    "centering, recomputed": ("centered", f"{SCORE_CENTERING} --recompute-loss-function", 1, WITH_CENTERING),
+    "one rank": ("plain", f"{PACKED} --custom-megatron-init-path {__name__}.halve_entropy_coef", 1),
+    "tp": ("tied", f"{PACKED} --tensor-model-parallel-size 2 --sequence-parallel --use-tis", 2),
+    "pp": ("tied", f"{PACKED} --pipeline-model-parallel-size 2 --advantage-estimator gspo", 2),
+    "cp": ("plain", f"{THREE_PASSES} {CP2}", 2),
+    "allgather": ("plain", f"{THREE_PASSES} {ALLGATHER_CP}", 2),
+    "allgather, sft": ("plain", f"{SFT} {ALLGATHER_CP}", 2),
+    "recomputed": ("plain", f"{PACKED} --recompute-loss-function --log-probs-chunk-size 16", 1),
+    "sft": ("plain", SFT, 1),
+    "critic": ("plain", "--advantage-estimator ppo --rollout-temperature 0.8", 1),
+    "distillation": ("plain", "--use-opd --opd-type megatron --opd-teacher-load {reference}", 1),
+    "centering": ("centered", f"{SCORE_CENTERING} {PACKED}", 1),
+    "centering, tp": ("centered", f"{SCORE_CENTERING} --tensor-model-parallel-size 2", 2),
+    "centering, cp": ("centered", f"{SCORE_CENTERING} {CP2}", 2),
+    "centering, allgather": ("centered", f"{SCORE_CENTERING} {ALLGATHER_CP}", 2),
+    "centering, recomputed": ("centered", f"{SCORE_CENTERING} --recompute-loss-function", 1),
 }
 #: Every case runs in float32, whose tolerance is tighter. These also cover the rounding of logits in bfloat16.
 IN_BFLOAT16 = ("one rank", "tp", "cp", "recomputed", "critic", "centering", "centering, tp")
@@ -77,9 +71,9 @@ def tolerance(dtype, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _allgather_cp_for_any_model(monkeypatch):
-    if FRAMEWORK == "slime":  # slime allows --allgather-cp only for the architectures with sparse attention.
-        arguments = framework_module("backends.megatron_utils.arguments")
-        monkeypatch.setattr(arguments, "_ALLGATHER_CP_DSA_ARCHITECTURES", {"Qwen3ForCausalLM"})
+    """slime allows --allgather-cp only for the architectures with sparse attention."""
+    arguments = framework_module("backends.megatron_utils.arguments")
+    monkeypatch.setattr(arguments, "_ALLGATHER_CP_DSA_ARCHITECTURES", {"Qwen3ForCausalLM"})
 
 
 def without_attention(args):
@@ -95,20 +89,18 @@ def halve_entropy_coef(args):
 
 
 def _cases():
-    for name, (*_, hosts) in CASES.items():
+    for name in CASES:
         for dtype in TOLERANCE if name in IN_BFLOAT16 else ["float32"]:
-            marks = [pytest.mark.only(*hosts), *([] if (name, dtype) in QUICK else [pytest.mark.slow])]
+            marks = [] if (name, dtype) in QUICK else [pytest.mark.slow]
             yield pytest.param(name, dtype, marks=marks)
 
 
 @pytest.mark.parametrize(("case", "dtype"), _cases())
 def test_the_step_is_that_of_the_framework_alone(jobs, reference, dtype, tolerance, case):
-    job, options, ranks, _ = CASES[case]
+    job, options, ranks = CASES[case]
     options = options.format(reference=reference)
-    if FRAMEWORK == "slime" and "--use-kl-loss" in options and job != "tied":
-        options += f" --ref-load {reference}"
-    elif FRAMEWORK == "slime" and "--use-kl-loss" in options:
-        options += f" --ref-load {jobs[job]}/hf"
+    if "--use-kl-loss" in options:
+        options += f" --ref-load {jobs[job] / 'hf' if job == 'tied' else reference}"
     found = step_alone(jobs[job], f"{options} {LOW_MEMORY}", ranks)
     expected = step_alone(jobs[job], options, ranks)
     if dtype == "bfloat16" and found.gradient_error(expected) > tolerance and "--rollout-temperature 0.8" in options:
@@ -135,8 +127,8 @@ def step_in_cells(job, output, options, actor=StepActor, **layout):
     [
         pytest.param("--entropy-coef 0.01", "", id="entropy", marks=pytest.mark.contract),
         pytest.param("--calculate-per-token-loss", SKIP, id="skipping"),
-        pytest.param(SCORE_CENTERING, SKIP, id="centering", marks=pytest.mark.only(*WITH_CENTERING)),
-        pytest.param("--advantage-estimator ppo", "", id="critic", marks=pytest.mark.only("slime")),
+        pytest.param(SCORE_CENTERING, SKIP, id="centering"),
+        pytest.param("--advantage-estimator ppo", "", id="critic"),
     ],
 )
 def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, tolerance, options, in_cells):
@@ -197,23 +189,22 @@ def owners():
     home = inspect.getmodule(
         inspect.unwrap(framework_module("backends.megatron_utils.actor").get_log_probs_and_entropy)
     )
-    losses = importlib.import_module(home.__name__.replace("logit_processors", "losses"))
     softmax = inspect.getmodule(home.calculate_log_probs_and_entropy)
-    return dict(model=framework_module("backends.megatron_utils.model"), losses=losses, home=home, softmax=softmax)
+    return dict(model=framework_module("backends.megatron_utils.model"), home=home, softmax=softmax)
 
 
-_INNERMOST = "_calculate_log_probs_and_entropy_chunk" if FRAMEWORK == "slime" else "compute_log_probs"
+_INNERMOST = "_calculate_log_probs_and_entropy_chunk"
 #: Whether a script's hook runs before the start, the function that it wraps, its wrapper, and what the error says.
 HOOKS = {
     "z loss": (True, "model.loss_function", add_z_loss, "the loss reads the logits .*logsumexp"),
     "sum": (True, "model.loss_function", add_sum_of_logits, "the loss reads the logits .*mul"),
     "temperature": (True, "model.loss_function", halve_temperature, "the loss asks .* at another temperature"),
-    "mask": (True, "losses.get_log_probs_and_entropy", ban_tokens, "get_log_probs_and_entropy has been replaced"),
+    "mask": (True, "home.get_log_probs_and_entropy", ban_tokens, "get_log_probs_and_entropy has been replaced"),
     "mask of rows": (True, "home.get_responses", ban_tokens, "get_responses has been replaced"),
     "inner mask": (True, f"softmax.{_INNERMOST}", ban_tokens, f"{_INNERMOST} has been replaced"),
-    "late mask": (False, "losses.get_log_probs_and_entropy", ban_tokens, "the loss reads the logits .*masked_fill"),
+    "late mask": (False, "home.get_log_probs_and_entropy", ban_tokens, "the loss reads the logits .*masked_fill"),
     "late softmax": (False, "home.calculate_log_probs_and_entropy", ban_tokens, "and_entropy has been replaced"),
-    "argument": (False, "losses.get_log_probs_and_entropy", pass_sampling_mask, "was given rollout_sampling_mask"),
+    "argument": (False, "home.get_log_probs_and_entropy", pass_sampling_mask, "was given rollout_sampling_mask"),
 }
 
 
@@ -238,7 +229,6 @@ def test_a_hook_that_could_change_the_softmax_is_an_error(jobs, hook):
 
 
 def test_an_unknown_argument_of_the_softmax_is_an_error_unless_it_is_none():
-    """Releases of Miles after v0.1.0 pass `sampling_mask`, which is None without top-p and top-k."""
     scores = torch.tensor([[-1.0, 2.0]])
     assert [column.tolist() for column in _columns(scores, None, None, sampling_mask=None)] == [[[-1.0]], [2.0]]
     with pytest.raises(RuntimeError, match=f"{LOW_MEMORY} .* was given sampling_mask"):

@@ -55,7 +55,7 @@ def run_without(directory, targets, *options, saying="a patch of the plugin has 
     return line
 
 
-@pytest.mark.only("slime", "miles-v0.1.0")
+@pytest.mark.only("slime")
 def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     for name, value in sglang_servers.job_variables().items():
         monkeypatch.setenv(name, value)
@@ -70,7 +70,7 @@ def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     assert "--rollout-backend megatron cannot run this" in line and "SGLang or another engine at http://" in line
 
 
-@pytest.mark.only("miles-v0.2.1")
+@pytest.mark.only("miles")
 def test_another_engine_under_a_worker_manager(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(AS_SGLANG)
     (python := tmp_path / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {PLAIN_PYTHON} "$@"\n')
@@ -80,10 +80,8 @@ def test_another_engine_under_a_worker_manager(tmp_path):
     assert "is sglang: this framework version is not supported" in line
 
 
-@pytest.mark.only("slime", "miles-v0.1.0")
+@pytest.mark.only("slime")
 def test_the_frameworks_own_train_group_in_place_of_cells(tmp_path):
-    targets = [("ray.placement_group", "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group")]
-    if FRAMEWORK == "miles":  # With only one of the two patches, its actors fail in their `init`.
-        targets.append(("ray.train.actor_factory", "ray"))
+    targets = [("ray.placement_group", "RayTrainGroup")]
     line = run_without(tmp_path, targets, "--num-trainer-cells", "1", *NO_PROMPTS.split())
     assert "--num-trainer-cells cannot run this" in line and "its own RayTrainGroup instead of trainer cells" in line

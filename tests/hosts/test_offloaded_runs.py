@@ -24,8 +24,8 @@ from trainer_hooks.export.cli import main as export
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, tracked
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.2.1"), pytest.mark.timeout(2 * LIMIT_S)]
-ONLY_MILES = pytest.mark.only("miles-v0.2.1")
+pytestmark = pytest.mark.timeout(2 * LIMIT_S)
+ONLY_MILES = pytest.mark.only("miles")
 STOPPED, FAILED, REFUSED = 130, 1, 2
 SCRIPT = "--num-rollout 4 --save-interval 2"
 TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"

@@ -20,16 +20,14 @@ from fake_rollouts import AHEAD, FILTERED, PARTIAL, Run, write_prompts
 from framework_modules import data_source_module, framework_module
 
 from megatron_rollout.runtime.threads import wait_until
-from tests.chaos.testbed import no_gpu
 from trainer_hooks.frameworks.checkpoints import open_samples
 from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
 CHANGES = ["--n-samples-per-prompt 8", "--rollout-top-p 0.95", "--prompt-data {other}"]
 #: The changes that samples show without a digest. Only slime records anything for top-p.
-VISIBLE_CHANGES = [change for change in CHANGES if no_gpu.FRAMEWORK == "slime" or "top-p" not in change]
 
 
 @pytest.fixture
@@ -54,7 +52,7 @@ def warnings(monkeypatch):
 
 def is_shaped_by_its_options(run, sample):
     has_top_p = getattr(sample, "rollout_top_p_token_offsets", None) is not None
-    wants_top_p = no_gpu.FRAMEWORK == "slime" and run.args.rollout_top_p < 1
+    wants_top_p = run.args.rollout_top_p < 1
     is_whole = not has_top_p or len(sample.rollout_top_p_token_offsets) == sample.response_length + 1
     return sample.prompt in {one.prompt for one in run.source.dataset.samples} and has_top_p == wants_top_p and is_whole
 
@@ -190,7 +188,7 @@ def test_saving_neither_copies_the_replayed_experts_nor_waits_for_the_disk(start
     samples = list(chain(*chain(*run.source.rollouts.groups)))
     for sample in samples:
         experts = np.full((500, 48, 8), sample.index, np.int32)
-        sample.rollout_routed_experts = torch.from_numpy(experts) if no_gpu.FRAMEWORK == "slime" else experts
+        sample.rollout_routed_experts = torch.from_numpy(experts)
     write, disk = open_samples.write_open_samples, threading.Event()
     with monkeypatch.context() as patched:
         patched.setattr(
@@ -305,7 +303,7 @@ def test_a_source_that_cannot_rewind_gets_back_the_groups_that_still_fit(start, 
 
 def unpack(mode, directory):
     """Put the files that 5eb94af saved after rollout 1 into `directory`, and return their open groups by group index."""
-    with tarfile.open(Path(__file__).with_name("stored") / f"5eb94af-{no_gpu.FRAMEWORK}.tar.xz") as tar:
+    with tarfile.open(Path(__file__).with_name("stored") / "5eb94af-slime.tar.xz") as tar:
         tar.extractall(directory, filter="data")
     state = pickle.loads((directory / mode / "rollout/open_samples_1.pickle").read_bytes())
     assert state["format"] == 1
@@ -323,7 +321,7 @@ def test_the_samples_that_5eb94af_saved_are_continued(start, tmp_path, warnings,
     run.rollouts(2 if run.source.buffer else 3, 6)
 
 
-@pytest.mark.parametrize(("mode", "change"), [*(("partial", one) for one in VISIBLE_CHANGES), ("filtered", CHANGES[0])])
+@pytest.mark.parametrize(("mode", "change"), [*(("partial", one) for one in CHANGES), ("filtered", CHANGES[0])])
 def test_the_samples_that_5eb94af_saved_are_drawn_again_after_a_change(start, tmp_path, mode, change):
     saved = unpack(mode, tmp_path)
     run = start(f"{MODES[mode]} {change}", mode).resume(1)
@@ -336,7 +334,7 @@ def test_the_samples_that_5eb94af_saved_are_drawn_again_after_a_change(start, tm
 
 def unpack_format_2(release, mode, directory):
     """Put the files that a release saved into `directory`. Return their rollout and the saved `vars` of `OpenRollouts`."""
-    with tarfile.open(Path(__file__).with_name("stored") / f"{release}-{no_gpu.FRAMEWORK}.tar.xz") as tar:
+    with tarfile.open(Path(__file__).with_name("stored") / f"{release}-slime.tar.xz") as tar:
         tar.extractall(directory, filter="data")
     (path,) = (directory / mode).glob("rollout/open_samples_*.pickle")
     stream, arrays = pickle.loads(path.read_bytes())["samples"]
@@ -389,5 +387,5 @@ def test_open_rollouts_are_trained_when_no_prompt_can_run_ahead(start, tmp_path)
         histories = [rollouts.history[str(sample.index)] for sample in chain(*groups)]
         assert [list(step) for step in zip(*histories, strict=True)] == steps
     for prompt in run.source.dataset.samples:
-        prompt.generate_function_path = f"{no_gpu.FRAMEWORK}.rollout.sglang_rollout.generate"
+        prompt.generate_function_path = "slime.rollout.sglang_rollout.generate"
     assert [row[0] // 4 for batch in run.rollouts(2, 5) for row in batch[::4]] == [*sorted(saved), 16, 17, 18, 19]

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from megatron_rollout.model.quantization import dequantize, unpack_scales
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 STORED = Path(__file__).parents[1] / "fast/model/packed_scales.safetensors"
 

@@ -4,20 +4,16 @@ import multiprocessing
 
 import pytest
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
-
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 START = 17000
 
 
 def port_finder():
     """Return the method with which the framework asks one of our actors for a port."""
-    if FRAMEWORK == "slime":
-        from trainer_hooks.frameworks.slime_0_4.server import SlimeServerActor as Actor
-    else:
-        from trainer_hooks.frameworks.miles_0_1.servers import MilesServerActor as Actor
-    engine = object.__new__(Actor)
+    from trainer_hooks.frameworks.slime_0_4.server import SlimeServerActor
+
+    engine = object.__new__(SlimeServerActor)
     return lambda: engine._get_current_node_ip_and_free_port(start_port=START, consecutive=3)[1]
 
 

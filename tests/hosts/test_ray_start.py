@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 DYING_WORKERS = """
 import os, sys

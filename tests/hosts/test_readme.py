@@ -24,7 +24,6 @@ README = (Path(__file__).parents[2] / "README.md").read_text()
 TRAIN, STOP, RESUME, VIEW, EXPORT = re.search(r"(?s)```bash\n(bash scripts/.*?)```", README)[1].splitlines()
 STOPPED = 130
 pytestmark = [
-    pytest.mark.only("slime", "miles-v0.2.1"),
     pytest.mark.installed,
     pytest.mark.slow,
     pytest.mark.timeout(2 * LIMIT_S),

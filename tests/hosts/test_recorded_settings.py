@@ -4,7 +4,6 @@ import argparse
 import dataclasses
 import sys
 
-import pytest
 import scripts
 import torch
 from framework_modules import framework_module
@@ -16,8 +15,6 @@ from trainer_hooks.compare import cli
 from trainer_hooks.compare.planning import comparison_of
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.settings import load_function
-
-pytestmark = pytest.mark.only("slime", "miles-v0.2.1")
 
 SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-gpus-per-node 8 --rollout-num-gpus 32
     --rollout-num-gpus-per-engine 4 --sglang-mem-fraction-static 0.7

@@ -10,10 +10,9 @@ import pytest
 import ray
 from installed_framework import installed
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.restart.resize import Size, sizes
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 NODE = 8
 
@@ -21,13 +20,9 @@ NODE = 8
 @pytest.fixture
 def allocate(monkeypatch):
     monkeypatch.setattr(ray, "get", Future.result)
-    if FRAMEWORK == "slime":
-        return import_module(
-            installed().adapter.targets.start_engines.module
-        )._allocate_rollout_engine_addr_and_ports_normal
-    from miles.ray.rollout.addr_allocator import allocate_rollout_engine_addr_and_ports_normal
-
-    return allocate_rollout_engine_addr_and_ports_normal
+    return import_module(
+        installed().adapter.targets.start_engines.module
+    )._allocate_rollout_engine_addr_and_ports_normal
 
 
 def engine_on(node):

@@ -1,9 +1,11 @@
 """Runs that recover by a restart: beside a broken GPU, and before the first checkpoint."""
 
 import contextlib
+import json
 import re
 import time
 
+import httpx
 import pytest
 import ray
 import torch
@@ -14,14 +16,14 @@ from killed_runs import KilledRun
 
 from megatron_rollout.runtime.placement import start_ray
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import IS_MILES
 from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.ray_node import add_node
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.restart import failed_nodes
 
-pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(LIMIT_S)]
+pytestmark = pytest.mark.timeout(LIMIT_S)
 
 
 @pytest.fixture
@@ -52,7 +54,7 @@ def test_a_colocated_run_resumes_on_a_spare_after_its_gpu_has_broken(tmp_path, n
 
 
 @pytest.mark.slow
-@pytest.mark.only("miles-v0.2.1")
+@pytest.mark.only("miles")
 def test_a_run_leaves_the_node_on_which_one_of_miles_cells_keeps_failing_once_it_has_a_spare(tmp_path, nodes):
     """The cell is healed, and fails in each step."""
     script = f"""{SYNTHETIC} --debug-train-only --num-rollout 6 --global-batch-size 16 --use-dynamic-batch-size
@@ -62,7 +64,10 @@ def test_a_run_leaves_the_node_on_which_one_of_miles_cells_keeps_failing_once_it
     run = Experiment(make_job(tmp_path / "job", rollouts=6), tmp_path / "experiment", environment, script)
     second = nodes.add()
     (tmp_path / "broken").mkdir()
-    with run.launched("--num-trainer-cells 2 --max-cell-restarts 1"), run.held_in(4) as wait_for_spare:
+    with (
+        run.launched("--use-fault-tolerance --ft-components train --max-cell-restarts 1"),
+        run.held_in(4) as wait_for_spare,
+    ):
         with run.held_in(3) as wait_for_death:
             with run.held_in(2) as wait_for_heal:
                 run.until(lambda: run.events("committed"))
@@ -81,6 +86,29 @@ def test_a_run_leaves_the_node_on_which_one_of_miles_cells_keeps_failing_once_it
     assert places == {nodes.cluster.head_node.node_id, spare.node_id}
     assert "The run avoids the nodes" in run.log.read_text()
     run.check_nothing_is_lost(5)
+
+
+@pytest.mark.slow
+@pytest.mark.only("miles")
+def test_our_cells_in_miles_go_on_without_a_node_and_take_a_new_one(tmp_path, nodes):
+    script = f"{SYNTHETIC} --debug-train-only --num-rollout 4 --actor-num-nodes 2"
+    run = Experiment(make_job(tmp_path / "job", rollouts=4), tmp_path / "experiment", nodes.environment, script)
+    second = nodes.add()
+
+    def states():
+        url = json.loads((run.run / "control.json").read_text())["url"]
+        return {cell["state"] for cell in httpx.get(f"{url}/status", timeout=60, trust_env=False).json()["trainer"]}
+
+    with run.launched("--num-trainer-cells 2 --control-port 0 --no-warm-spares"), run.held_in(3) as wait_for_last:
+        with run.held_in(1) as wait:
+            wait()
+            nodes.kill(second)
+        wait_for_last()
+        nodes.add()
+        run.until(lambda: "empty" in states())
+    assert {event["rollout_id"]: len(event["cells"]) for event in run.events("attempt")} == {0: 2, 1: 1, 2: 1, 3: 2}
+    assert not run.events("launch_ended")
+    run.check_nothing_is_lost(3)
 
 
 @pytest.mark.slow
@@ -103,7 +131,7 @@ def test_a_run_without_a_checkpoint_starts_over_although_its_first_spare_is_brok
         run.until(lambda: "The run avoids the nodes" in run.log.read_text())
         spare = run.add_spare()
         assert run.finish() == {spare.node_id}
-    if IS_MILES_0_2:  # The driver knows the server's GPUs already in its start.
+    if IS_MILES:  # The driver knows the server's GPUs already in its start.
         failed = [event["places"] for event in run.events("place") if event["outcome"] == "failed"]
         assert failed == [[[broken_spare.node_id, 0]]]
     else:
@@ -113,7 +141,7 @@ def test_a_run_without_a_checkpoint_starts_over_although_its_first_spare_is_brok
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-v0.1.0")
+@pytest.mark.only("slime")
 def test_a_ppo_run_starts_over_if_only_one_role_has_saved(tmp_path, nodes):
     """The critic saves first for recovery, and the actor first for the script. --load names the actor's --save."""
     job, roles = make_job(tmp_path / "job", rollouts=2), ("actor", "critic")

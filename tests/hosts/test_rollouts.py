@@ -35,9 +35,11 @@ from framework_runs import (
 from moe_job import make_moe_job
 
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
+from tests.chaos.testbed.no_gpu import on_gpu
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.adapter import installed_adapter
+
+pytestmark = pytest.mark.only("slime")
 
 ROLLOUTS, KILLED_AFTER = 4, 1
 
@@ -81,7 +83,6 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
     assert newest, "no new server has got the run's weights"
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("moment", ["rollout", "update"])
 def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
@@ -92,18 +93,15 @@ def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
     with running(tmp_path / "job", log, *options.split()) as run:
         _kill_one(run, log, saved, deadline, moment)
         assert run.wait(deadline - time.monotonic()) == 0, log.read_text()[-4000:]
-    last = 0
     for rollout in range(ROLLOUTS):
         samples = torch.load(saved / f"{rollout}.pt", weights_only=False)["samples"]
         assert len(samples) == 16
         for sample in samples:
             assert len(sample["rollout_log_probs"]) == sample["response_length"] >= 1
         (version,) = set.union(*map(versions, samples))
-        assert int(version) > last if FRAMEWORK == "miles" else version == str(rollout + 1), "not the newest weights"
-        last = int(version)
+        assert version == str(rollout + 1), "not the newest weights"
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("way", ["--colocate", "--update-weight-transport disk --update-weight-disk-dir {}"])
 def test_other_weight_transports(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,7 +138,6 @@ def test_other_weight_transports(way: str, tmp_path: Path, monkeypatch: pytest.M
         assert min(gb for (call, *_), gb in zip(calls, freed, strict=True) if call.startswith("release")) > 3.9
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_colocated_moe_with_expert_parallelism_on_both_sides(tmp_path: Path) -> None:
     """slime's scripts for large models use this layout."""
@@ -151,7 +148,6 @@ def test_colocated_moe_with_expert_parallelism_on_both_sides(tmp_path: Path) -> 
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_server_that_dies_while_cells_train_is_replaced_before_weights_come_by_disk(tmp_path: Path) -> None:
     options = f"""--num-rollout 3 --rollout-python {PYTHON} --num-trainer-cells 1 --output-dir {tmp_path}/run
@@ -176,7 +172,6 @@ async def reward_of_reference(args: Any, sample: Any) -> int:
     return int(answer["meta_info"]["weight_version"] == "default")
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_second_model_is_served(tmp_path: Path) -> None:
     (config := tmp_path / "config.yaml").write_text("""
@@ -193,7 +188,6 @@ def test_a_second_model_is_served(tmp_path: Path) -> None:
     assert set.union(*map(versions, samples)) == {"2"}
 
 
-@pytest.mark.only("slime")
 def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> None:
     problems = installed_adapter("slime").rollout_problems
 
@@ -215,7 +209,6 @@ def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> 
     ]
 
 
-@pytest.mark.only("slime")
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     """When one of a cell's two engines dies, the other must not wait for its bucket until the timeout."""
     from trainer_hooks.frameworks.rank.engine_guard import EngineGuard

@@ -14,17 +14,15 @@ from framework_runs import LIMIT_S, forks
 from safetensors.torch import load_file
 
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, tracked
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
 
-pytestmark = [pytest.mark.only("slime", "miles"), pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = pytest.mark.timeout(4 * LIMIT_S)
 TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"
 PPO = "--advantage-estimator ppo"
 STOPPED, REFUSED = 130, 2
-#: `ranks` finds the processes of these releases.
-WITH_OUR_RANKS = pytest.mark.only("slime", "miles-v0.1.0")
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +38,7 @@ def experiment(tmp_path_factory):
             )
 
 
-@(pytest.mark.slow if IS_MILES_0_2 else pytest.mark.contract)  # There, each of its launches takes twice as long.
+@(pytest.mark.slow if IS_MILES else pytest.mark.contract)  # There, each of its launches takes twice as long.
 def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(experiment, reference):
     kl = f"--use-kl-loss --kl-loss-coef 0 --ref-load {reference}" if FRAMEWORK == "slime" else "--use-kl-loss"
     run = experiment(COLOCATED, kl, "--custom-rm-path experiment.reward --num-rollout 5")
@@ -65,7 +63,7 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
     assert run.events()[-1].fields == {"outcome": "failed", "cause": cause, "saved": 3}
     assert {
         "slime": "ConnectionError: the reward model does not answer",
-        "miles": "Error" if IS_MILES_0_2 else "NoneType",
+        "miles": "Error",
     }[FRAMEWORK] in cause
     assert cause in (run.run / "error.log").read_text()
     assert {tuple(group["betas"]) for group in parameter_groups(run.saves, 3)} == {(0.9, 0.5)}
@@ -75,7 +73,7 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
     run.launch("--lr 1e-4 --adam-beta2 0.5 --num-rollout 9")
     assert run.plan()["Changes"] == "--num-rollout 5 (now 9)" and run.plan()["Trains"].startswith("rollouts 4 to 8")
     assert run.metrics("train/lr-pg_0") == pytest.approx({n: 1e-3 if n < 2 else 1e-4 for n in range(9)})
-    assert IS_MILES_0_2 or list(run.metrics("lean/saved_time")) == [8], "the gain is known by the fifth rollout"
+    assert IS_MILES or list(run.metrics("lean/saved_time")) == [8], "the gain is known by the fifth rollout"
     assert run.metrics("perf/checkpoint_age").keys() == set(range(9))
     assert sorted(finish_times(run.saves)) == [8] and run.events()[-1].kind == "run_finished"
 
@@ -105,7 +103,7 @@ def uninterrupted(experiment):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["sigterm-with-the-old-diff", "colocated", "colocated-critic-in-training"])
+@pytest.mark.parametrize("case", ["sigterm-with-the-old-diff", "colocated-critic-in-training"])
 def test_a_stop_and_a_resume_give_the_weights_of_an_uninterrupted_run(experiment, uninterrupted, case):
     estimator = PPO * ("critic" in case)
     layout = f"{SYNTHETIC} {COLOCATED}" if "colocated" in case else TRAIN_ONLY
@@ -117,7 +115,7 @@ def test_a_stop_and_a_resume_give_the_weights_of_an_uninterrupted_run(experiment
             run.until(lambda: any(event["rollout_id"] == 2 for event in run.events("accepted")))
         else:
             wait()
-        run.stop() if case == "colocated" else run.driver.send_signal(signal.SIGTERM)
+        run.driver.send_signal(signal.SIGTERM)
     run.check_nothing_is_lost(2)
     run.launch("")
     run.check_nothing_is_lost(5)
@@ -174,7 +172,6 @@ def test_a_dry_run_prints_only_the_plan_and_harmful_changes_are_refused(experime
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-v0.2.1")
 def test_a_resume_keeps_the_checkpoints_rates_if_asked_and_its_updated_reference(experiment, tmp_path):
     """The reference model becomes the actor after the second rollout, and the third moves the actor away from it."""
     script = """--lr-decay-style cosine --min-lr 1e-4 --num-rollout 4 --save-interval 1 --no-low-memory-logprobs
@@ -220,12 +217,12 @@ def test_a_full_disk_costs_recovery_saves_and_never_the_last_checkpoint(experime
 
 
 def ranks():
-    """The trainer's ranks are forks of this test's own fork server."""
+    """slime's ranks are forks of this test's own fork server."""
     return [process for process in map(psutil.Process, forks().forks()) if "TrainRayActor" in str(process.cmdline())]
 
 
 @pytest.mark.slow
-@WITH_OUR_RANKS
+@pytest.mark.only("slime")
 def test_read_only_storage_and_a_write_error_each_cost_one_recovery_save(experiment):
     """Mounting needs root."""
     run = experiment(TRAIN_ONLY, "--num-rollout 6 --recovery-save-interval 2")
@@ -247,7 +244,7 @@ def test_read_only_storage_and_a_write_error_each_cost_one_recovery_save(experim
 
 
 @pytest.mark.slow
-@WITH_OUR_RANKS
+@pytest.mark.only("slime")
 def test_repeated_stops_and_kills_in_saves_change_no_bit(experiment, uninterrupted):
     run = experiment(TRAIN_ONLY, "--lr-decay-style cosine --num-rollout 6")
     with run.held_in(2) as wait, run.launched("", STOPPED):

@@ -12,7 +12,7 @@ from dist_utils import wait_for
 
 from tests.chaos.testbed import scenarios
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 
 @pytest.mark.parametrize(("scenario", "victims"), [("server_killed", 1), ("all_servers_lost", 2)])

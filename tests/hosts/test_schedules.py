@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import ray
 import torch
+from forked import CELLS_MODULE
 from framework_modules import framework_module
 from worlds import IS_MILES, bare_manager, manager_class
 
@@ -22,18 +23,30 @@ from trainer_hooks.frameworks.option_view import Options as ViewedOptions
 from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples, filler_rows, with_filler, without_filler_reward
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+if IS_MILES:
+    import miles_roles
 
-#: The frameworks estimate FLOPs from these.
+#: slime estimates FLOPs from these.
 MODEL = dict(
     hidden_size=64, num_attention_heads=4, num_query_groups=4, vocab_size=100, kv_channels=16, num_layers=2,
     ffn_hidden_size=128, num_experts=None, q_lora_rank=None, kv_lora_rank=None, qk_head_dim=16, qk_pos_emb_head_dim=0,
-    v_head_dim=16, multi_latent_attention=False,
+    v_head_dim=16, multi_latent_attention=False, allow_partial_train_step=False, hf_checkpoint=None,
 )  # fmt: skip
 #: The other options that the frameworks read on the way from samples to steps. Cells reject their other values.
 NOT_DRAWN = {"multi_lora"}
 #: Those that add columns to a batch, and do not change its steps.
 NOT_DRAWN |= {"use_rollout_routing_replay", "use_score_centering"}
+#: Miles reads these too. They are off here for the same reasons.
+OFF_IN_MILES = """multi_lora enable_sample_ownership_checker score_untrained_samples use_output_store length_penalty_coeff
+    multimodal_token_space_processing rollout_top_logprobs_num use_rollout_routing_replay use_rollout_indexer_replay"""
+
+
+@pytest.fixture(autouse=True)
+def _as_on_a_gpu(monkeypatch):
+    """Miles would read the model's FLOPs from its checkpoint, and omits fewer samples on the testbed's platform."""
+    if IS_MILES:
+        monkeypatch.setattr("miles.utils.dp_schedule._model_flops", lambda checkpoint: None)
+        monkeypatch.setattr("miles.platforms.current_platform.dynamic_shapes", True)
 
 
 def completed(args):
@@ -44,7 +57,7 @@ def completed(args):
 
 
 def cells_without_actors(args, config):
-    build = importlib.import_module(f"{FRAMEWORK}.utils.dp_schedule").build_dp_schedule
+    build, _ = framework_cells(args, config)._scheduler()
 
     class Cells(FrameworkCells):
         def build_micro_batches(self, batch, steps, sizes, filler):
@@ -57,6 +70,7 @@ def cells_without_actors(args, config):
 
 
 @pytest.mark.parametrize(("kind", "copies"), [(DeathKind.CUT_OFF, 1), (DeathKind.HANG, 1), (DeathKind.EXIT, 0)])
+@pytest.mark.only("slime")
 def test_no_rank_fetches_an_object_that_an_unreachable_cell_may_hold(monkeypatch, kind, copies):
     monkeypatch.setattr(ray, "get", lambda reference, timeout: reference)
     monkeypatch.setattr(ray, "put", lambda value: value + 100)
@@ -131,7 +145,7 @@ class Options(SimpleNamespace):
 def draw_options(rng, ranks):
     """Draw every option that the frameworks read while they plan."""
     switches = "use_dynamic_batch_size balance_data allow_partial_train_step disable_rollout_trim_samples"
-    args = Options(**MODEL, **{name: rng.random() < 0.5 for name in switches.split()}, data_parallel_size=ranks)
+    args = Options(**MODEL | {name: rng.random() < 0.5 for name in switches.split()}, data_parallel_size=ranks)
     args.global_batch_size = rng.choice((ranks * rng.randint(1, 6), rng.randint(1, 12)))
     args.num_steps_per_rollout = rng.choice((None, 2, 3))
     args.max_tokens_per_gpu, args.micro_batch_size, args.context_parallel_size = (
@@ -144,6 +158,10 @@ def draw_options(rng, ranks):
     vars(args).update(advantage_estimator="grpo", rewards_normalization=False, reward_key=None, qkv_format="thd")
     args.custom_reward_post_process_path = args.custom_convert_samples_to_train_data_path = None
     args.rollout_data_transport = "object-store"
+    if IS_MILES:
+        vars(args).update(dict.fromkeys(OFF_IN_MILES.split(), 0), backend=args)
+        args.dynamic_global_batch_steps = rng.choice((1, 1, 2))
+        args.sample_without_loss_has_no_gradient = args.zero_advantage_has_no_gradient = rng.random() < 0.5
     return args
 
 
@@ -156,7 +174,7 @@ def draw_samples(rng, count):
     samples = []
     for row, episode in enumerate(episodes):
         sample = framework_module("utils.types").Sample(index=row, tokens=[1] * rng.randint(2, 30), response_length=1)
-        sample.reward, sample.multimodal_train_inputs = 0.0, {} if has_images else None
+        sample.reward, sample.multimodal_train_inputs = float(row % 3 == 0), {} if has_images else None
         if has_episodes:
             sample.rollout_id = episode
         samples.append(sample)
@@ -166,7 +184,8 @@ def draw_samples(rng, count):
 def convert(args, samples, config):
     """Return the batch that the rollout manager makes of generated samples. Miles trims them first."""
     if IS_MILES:
-        kept = framework_module("ray.rollout.rollout_data_conversion").postprocess_rollout_data(args, samples, config)
+        trim = framework_module("ray.rollout.rollout_data_conversion").postprocess_rollout_data
+        kept = trim(args, samples, miles_roles.parallel_config(config))
         return framework_module("ray.rollout.train_data_conversion").convert_samples_to_train_data(
             args, *kept, None, None
         )
@@ -179,9 +198,7 @@ def steps_alone(args, batch, config):
     """Return the rows and the size of each step, from the micro-batches that the framework's own ranks would run."""
     if IS_MILES:
         conversion = framework_module("ray.rollout.train_data_conversion")
-        store = SimpleNamespace(put=lambda value, value_spec: value)
-        with mock.patch.object(conversion.object_store, "get_instance", lambda: store):
-            shards = conversion.split_train_data_by_dp(args, batch, config)
+        shards = conversion.split_train_data_by_dp(args, batch, miles_roles.parallel_config(config))
     else:
         manager = bare_manager(manager_class(), args)
         manager.set_train_parallel_config(config)
@@ -200,14 +217,14 @@ def _steps_of_rank(args, shard, ranks):
         micro_batches = iter(shard["micro_batch_indices"])
         yield from ([rows[at] for at in chain(*islice(micro_batches, count))] for count in shard["num_microbatches"])
         return
-    data = framework_module("backends.training_utils.data")
+    data = framework_module("backends.training_utils.data.rollout")
     assert shard.get("dynamic_global_batch_size", args.global_batch_size) % ranks == 0, "Megatron rejects this"
     dp, one = SimpleNamespace(size=ranks, group=None), SimpleNamespace(size=1)
     state = SimpleNamespace(intra_dp=dp, effective_dp=dp, cp=one, vpp_size=1, microbatch_group_size_per_vp_stage=None)
-    singly = Options(
-        **vars(args) | {"use_dynamic_batch_size": False, "micro_batch_size": 1}
-    )  # This needs no collective.
-    own = {"partition": rows, "total_lengths": rows} | {name: shard[name] for name in shard if "dynamic" in name}
+    singly = Options(**vars(args) | {"use_dynamic_batch_size": False, "micro_batch_size": 1})  # It needs no collective.
+    singly.backend = singly
+    sizes = shard.keys() & {"dynamic_global_batch_size", "num_local_rows_per_step"}
+    own = {"partition": rows, "total_lengths": rows} | {name: shard[name] for name in sizes}
     with mock.patch.object(data, "get_parallel_state", lambda: state):
         (iterator,), counts = data.get_data_iterator(singly, None, own)
     for count in counts:
@@ -215,10 +232,9 @@ def _steps_of_rank(args, shard, ranks):
 
 
 def framework_cells(args, config):
-    module = importlib.import_module(f"trainer_hooks.frameworks.{'miles_0_1' if IS_MILES else 'slime_0_4'}.cells")
-    kind = module.MilesCells if IS_MILES else module.SlimeCells
+    kind = miles_roles.ScriptedCells if IS_MILES else importlib.import_module(CELLS_MODULE).SlimeCells
     cells = kind.__new__(kind)
-    cells.args, cells.parallel_sizes = completed(args), config
+    cells.args, cells.config, cells.parallel_sizes = completed(args), args, config
     return cells
 
 
@@ -281,16 +297,17 @@ def test_cells_take_the_frameworks_steps_on_a_custom_batch(monkeypatch):
 
 
 @pytest.mark.parametrize("rewards", [[1.0, 0.0, 0.5], [1.0], torch.tensor([1.0, 0.0, 0.5])], ids=str)
+@pytest.mark.only("slime")
 def test_the_padding_sample_leaves_the_logged_rewards_as_they_are(rewards):
     batch = {"tokens": [[1, 2, 3], [1, 2], [1, 2, 3]], "loss_masks": [[1]] * 3, "raw_reward": rewards}
     logged = without_filler_reward(with_filler(batch)[0])["raw_reward"]
     assert type(logged) is type(rewards) and list(logged) == list(rewards)
 
 
-@pytest.mark.only("miles-v0.1.0")
+@pytest.mark.only("miles")
 @pytest.mark.parametrize("model", ["Kimi-K2.5", "Inkling"])
 def test_micro_batches_keep_the_token_limit_after_miles_expands_their_images(monkeypatch, model):
-    media = framework_module("backends.training_utils.mm_data")
+    media = framework_module("backends.training_utils.data.multimodal")
     monkeypatch.setattr(ray, "put", lambda value, **options: value)
     monkeypatch.setattr(ray, "get", lambda value, **options: value)
     placeholder, image = {
@@ -299,7 +316,7 @@ def test_micro_batches_keep_the_token_limit_after_miles_expands_their_images(mon
     }[model]
     args = draw_options(random.Random(0), 1)
     vars(args).update(global_batch_size=32, use_dynamic_batch_size=True, max_tokens_per_gpu=4096)
-    vars(args).update(use_dynamic_global_batch_size=False, balance_by_flops=False)
+    vars(args).update(use_dynamic_global_batch_size=False, balance_by_flops=False, zero_advantage_has_no_gradient=False)
     # The samples without an image have more tokens, but are the shorter ones in the trainer.
     rows = [([1] * 20 + [placeholder] + [1] * 100, dict(image)) if row % 4 else ([1] * 200, None) for row in range(32)]
     batch = dict(zip(("tokens", "multimodal_train_inputs"), map(list, zip(*rows, strict=True)), strict=True))

@@ -1,6 +1,7 @@
 """--scratch-dir in the real frameworks: every path option is classed, and a run changes nothing outside that directory."""
 
 import argparse
+import functools
 import json
 import re
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, running
+from installed_framework import installed
 from real_run import contents
 
 from tests.chaos.testbed.job import make_job, options
@@ -20,8 +22,6 @@ from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.path_options import READ, WRITTEN, listed_name
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
-
 IN_NAME = re.compile(r"(^|_)(paths?|dir|folder|save|load|dump|config|checkpoint|uri)(_|$)|(?<!pro)file")
 IN_HELP = re.compile(r"(?i)\b(paths?|dir|director(y|ies)|folders?|files?|filenames?|yaml)\b")
 #: Options that those patterns find, but that name no path. Some are JSON, a part of a URL, or a part of a file's name.
@@ -31,7 +31,8 @@ NO_PATHS = """
     model_config_parser model_loader_extra_config modelexpress_config num_trainer_cells recovery_save_interval
     router_health_check_endpoint router_jwt_jwks_uri scratch_dir ssl_keyfile_password torchao_config use_session_server
     uvicorn_access_log_exclude_prefixes load_publish_endpoint moe_megakernel_backend_config radix_eviction_policy_config
-    rollout_queue_run_id rollout_session_id triton_autotune_config_invariant
+    rollout_queue_run_id rollout_session_id triton_autotune_config_invariant config_snapshot_name engram_config
+    hi_engram_config save_engine_weights_format tinker_public_url
 """
 #: Nothing reads the first, the second has become `output_dir` and `save`, and the others' trackers are turned off.
 UNUSED = ["file_storage_path", "run_dir", "mlflow_tracking_uri", "tb_project_name"]
@@ -45,7 +46,8 @@ def may_name_a_path(action):
 def parse(monkeypatch, job, *more):
     arguments = framework_module("utils.arguments")
     monkeypatch.setattr(sys, "argv", ["train.py", *options(job, *live_options(job), *more, generates=True)])
-    return parse_into_scratch(lambda: arguments.parse_args(add_launcher_arguments))
+    parse_ours = functools.partial(arguments.parse_args, add_launcher_arguments)
+    return installed().adapter.read(lambda: parse_into_scratch(parse_ours))[0]
 
 
 def real_outputs(real, job):
@@ -75,7 +77,8 @@ def test_every_option_that_names_a_path_is_classed_as_read_or_written(dense, mon
     parse(monkeypatch, dense)
     found = {listed_name(action.dest) for action in actions if may_name_a_path(action)}
     assert {"save", "save_hf", "prompt_data", "crash_dump_folder", "router_log_dir"} <= found
-    assert sorted(found - {*READ, *WRITTEN, *NO_PATHS.split(), *UNUSED}) == [], "add them to options/path_options.py"
+    unclassed = sorted(found - {*READ, *WRITTEN, *NO_PATHS.split(), *UNUSED})
+    assert not unclassed, "add these to options/path_options.py:\n" + "\n".join(unclassed)
 
 
 def test_no_option_names_the_real_run_after_the_framework_has_parsed_them(dense, tmp_path, monkeypatch, caplog):
@@ -90,6 +93,7 @@ def test_no_option_names_the_real_run_after_the_framework_has_parsed_them(dense,
 
 
 @pytest.mark.slow
+@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_with_a_critic_exports_and_dumps_changes_nothing_outside(tmp_path, monkeypatch):
     outside, scratch = tmp_path / "outside", tmp_path / "scratch"
@@ -102,7 +106,6 @@ def test_a_run_with_a_critic_exports_and_dumps_changes_nothing_outside(tmp_path,
     with running(job, tmp_path / "log", *given) as run:
         assert run.wait(LIMIT_S) == 0, (tmp_path / "log").read_text()[-4000:]
     assert contents(outside) == before
-    critic = {"slime": "critic/save", "miles": "critic_save"}[FRAMEWORK]
-    assert (tracked(f"{scratch}/save"), tracked(f"{scratch}/{critic}")) == (2, 2)
+    assert (tracked(f"{scratch}/save"), tracked(f"{scratch}/critic/save")) == (2, 2)
     assert list(Path(scratch, "save_hf/2").glob("*.safetensors")) and list(scratch.glob("train_data/2*.pt"))
     assert position_file(f"{scratch}/save", 2).exists()

@@ -8,7 +8,6 @@ import argparse
 import os
 import re
 import socket
-import sys
 import tempfile
 from pathlib import Path
 from unittest import mock
@@ -19,16 +18,9 @@ from framework_modules import framework_module
 from scripts import alone, starts, submitted
 from test_kept_checkpoints import saving_runs  # noqa: F401
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 CHECKOUT = Path(framework_module("utils").__path__[0]).parents[1]
-
-
-def stay_in_this_process():
-    """Miles v0.1.0 runs some commands on all nodes of a Ray cluster, by another function than `submitted` replaces."""
-    ray.init = socket.create_connection = mock.Mock(side_effect=RuntimeError("a script may not connect to anything"))
-    framework_module("utils.external_utils.command_utils").exec_command_multi_node = lambda *_, **__: []
-    sys.modules["miles.utils.external_utils.command_utils.ray_backend.backend"] = mock.Mock()
 
 
 def options_of(path, words):
@@ -36,7 +28,7 @@ def options_of(path, words):
     with tempfile.TemporaryDirectory() as directory, open(os.devnull, "w") as nothing:
         for stream in (1, 2):
             os.dup2(nothing.fileno(), stream)
-        stay_in_this_process()
+        ray.init = socket.create_connection = mock.Mock(side_effect=RuntimeError("a script may not connect"))
         try:
             command = submitted(path, words, CHECKOUT, Path(directory))
         except (Exception, SystemExit):  # The table of scripts lists these.

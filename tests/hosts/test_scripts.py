@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,17 +15,12 @@ from script_tables import MISTAKES
 from scripts import alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES
 
 ROOT = Path(framework_module("utils").__path__[0]).parents[1]
 STARTER = {
     "slime": ["examples/geo3k_vlm_multi_turn/run_geo3k_vlm_multi_turn.py"],
-    "miles": [
-        "scripts/run_qwen3_4b.py",
-        *["train", "--hardware", "H100"] * IS_MILES_0_2,
-        "--num-nodes",
-        "2",
-    ],
+    "miles": ["scripts/run_qwen3_4b.py", "train", "--hardware", "H100", "--num-nodes", "2"],
 }[FRAMEWORK]
 
 
@@ -52,7 +48,7 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
     monkeypatch.setattr(torch, "tensor", lambda data, dtype=None, device=None: tensor(data, dtype=dtype))
     expert, norm = torch.randn(24, 256).bfloat16(), torch.randn(24).bfloat16()
     name = "model.layers.1.mlp.experts.0.up_proj.weight"
-    packed = [{name.removesuffix(".weight")}] * IS_MILES_0_2  # That release is told which weights the checkpoint packs.
+    packed = [{name.removesuffix(".weight")}] if IS_MILES else []  # Miles is told which weights the checkpoint packs.
     sent = host.quantize_params_compressed_tensors([(name, expert), ("model.norm.weight", norm)], INT4, *packed)
     assert [end for end, _ in sent] == [f"{name}_packed", f"{name}_scale", f"{name}_shape", "model.norm.weight"]
     read = dict(dequantize_all(sent))
@@ -61,7 +57,7 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
     assert torch.equal(read["model.norm.weight"], norm) and len(read) == 2
 
 
-@pytest.mark.only("slime-v0.4.0", "miles-v0.2.1")
+@pytest.mark.only("slime-v0.4.0", "miles")
 @pytest.mark.timeout(1200)
 def test_script_table_is_up_to_date() -> None:
     written = Path(__file__).parents[2] / f"docs/reference/scripts_{FRAMEWORK}.md"
@@ -69,7 +65,7 @@ def test_script_table_is_up_to_date() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime", "miles-v0.1.0")
+@pytest.mark.only("slime")
 @pytest.mark.timeout(1800)
 def test_every_script_that_one_cell_accepts_gets_a_plan() -> None:
     """The table of scripts says how many cells each allows."""
@@ -81,7 +77,7 @@ def test_every_script_that_one_cell_accepts_gets_a_plan() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.only("miles-v0.2.1")
+@pytest.mark.only("miles")
 @pytest.mark.timeout(1800)
 def test_miles_recorded_megatron_scripts_get_a_plan() -> None:
     plans = {Path(plan.script).name: plan for plan in examples(ROOT, plan_of)}
@@ -92,11 +88,29 @@ def test_miles_recorded_megatron_scripts_get_a_plan() -> None:
     assert "store Adam state" in others["run_kimi_k3.py"]  # Miles cannot save an adapter that SGD trains.
     assert (len(plans), len(fsdp)) == (89, 5)
     assert all(plan.rows["Saves"].startswith("to DIR/checkpoints") for plan in plans.values() if plan.trains)
+    assert all(plans[name].trains for name in ("run_qwen3_dense.py", "run_qwen3_4b_ppo.py"))
     unread = {name for name, plan in plans.items() if "has not read" in plan.rows.get("Lean steps", "")}
     assert unread == {"run_deepseek_v4_1.py", "run_qwen3_8_next.py"}
 
 
-@pytest.mark.only("miles-v0.2.1")
+#: Parts of the paths of Miles' scripts whose GPUs hold two replicas of the model, each with whole colocated servers.
+WITH_ROOM = """
+    multi_task.sh run-qwen2.5-0.5B-gsm8k.sh search-r1/ strands_qwen3_8b.sh run_geo3k_vlm.sh run_geo3k_vlm_sft.sh
+    run-qwen3-4b-fp8.sh run-qwen3-4b-mis.sh run-qwen2.5-0.5B-megatron-lora.sh run-qwen3-4B-megatron-lora.sh
+    run-qwen3-4b-megatron-lora-result.sh run_gemma_4_31b.py run_glm5_3_flash.py run_mimo_v2_6_flash.py
+    run_nemotron_3_nano.py run_qwen3_dense.py run_qwen3_sft.py
+"""
+
+
+@pytest.mark.only("miles")
+@pytest.mark.timeout(600)
+def test_miles_scripts_with_room_for_two_cells_plan_them_with_no_other_change() -> None:
+    plans = list(examples(ROOT, partial(plan_of, cells=2), WITH_ROOM.split()))
+    assert [plan for plan in plans if "in 2 trainer cells" not in plan.rows.get("Trains", "")] == []
+    assert len(plans) >= 14 and "scripts/run_qwen3_dense.py" in [plan.script for plan in plans]
+
+
+@pytest.mark.only("miles")
 @pytest.mark.parametrize("script", MISTAKES)
 def test_miles_alone_rejects_the_scripts_that_the_table_corrects(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
     flag = MISTAKES[script]

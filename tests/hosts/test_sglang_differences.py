@@ -71,7 +71,7 @@ def check(listed, theirs, ours):
 
 
 def test_our_server_differs_only_as_listed(replies):
-    import api_tool_calls  # It imports SGLang, which Miles' environment may lack.
+    import api_tool_calls  # Its import of SGLang would slow down every collection.
 
     readers = api_tool_calls.read_by_sglang, api_tool_calls.read_by_us
     check(DIFFERENCES, *(found | api_tool_calls.readings(read) for found, read in zip(replies, readers, strict=True)))

@@ -1,4 +1,4 @@
-"""The README's command with two trainer cells and two real SGLang servers, in the frameworks' own training scripts."""
+"""The README's command with two trainer cells and two real SGLang servers, in slime's own training script."""
 
 import contextlib
 import importlib
@@ -29,7 +29,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(2 * LIMIT_S)]
 EOS = 1
 SGLANG = " ".join(sglang_servers.OPTIONS)
 #: A stopped process is noticed within a minute instead of five. As by default, a server's silence, which counts from its
@@ -127,16 +127,10 @@ def train_through(faults, job, directory, more=""):
     return events
 
 
-@pytest.mark.only("miles-v0.1.0")
-def test_killed_and_frozen_servers_are_replaced(dense, tmp_path):
-    faults = ["1-generate-SIGSTOP-scheduler", "1-generate-SIGSTOP-detokenizer", "2-generate-SIGKILL-http"]
-    assert deaths(train_through(faults, dense, tmp_path)) == {"rollout": 3}
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("update", ["", "--colocate"], ids=["broadcast", "colocated"])
 def test_deaths_in_weight_updates_and_each_process_killed_and_stopped(dense, tmp_path, update):
-    """slime repeats an update that has failed. Miles' SGLang cannot begin one twice, so that run restarts instead."""
+    """slime repeats an update that has failed."""
     faults = [
         "1-generate-SIGSTOP-scheduler", "1-generate-SIGSTOP-detokenizer",
         "2-generate-SIGKILL-scheduler", "2-generate-SIGKILL-detokenizer",
@@ -147,10 +141,7 @@ def test_deaths_in_weight_updates_and_each_process_killed_and_stopped(dense, tmp
     events = train_through(faults, dense, tmp_path, more)
     assert len({event["version"] for event in events if event.kind == "refit" and not event["ok"]}) == 2
     restarts = [event["lost_rollouts"] for event in events if event.kind == "restored"]
-    if FRAMEWORK == "slime":
-        assert restarts == [] and deaths(events) == {"trainer": 1, "rollout": 7}
-    else:  # The run may restart before it has logged the death of the server in the update.
-        assert restarts == [[], []] and deaths(events) in ({"trainer": 1, "rollout": count} for count in (6, 7))
+    assert restarts == [] and deaths(events) == {"trainer": 1, "rollout": 7}
 
 
 @pytest.mark.slow
@@ -187,7 +178,6 @@ def rollout_with_greedy_tokens(args, rollout_id, data_source, evaluation=False):
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime")
 def test_both_backends_generate_alike_after_the_same_two_weight_updates(dense, tmp_path):
     def greedy(backend, rollout):
         replies = json.loads((tmp_path / backend / f"greedy-{rollout}.json").read_text())

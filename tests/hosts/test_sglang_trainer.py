@@ -21,7 +21,7 @@ from tests.chaos.testbed.train_host import WORDS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(2 * LIMIT_S)]
 SERVERS = 3
 #: A server that dies in an update counts as dead only after the retries, so that fault comes before the long ones.
 FAULTS = [

@@ -11,7 +11,7 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(5 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(5 * LIMIT_S)]
 
 
 def check_resumed(directory, status, output, lost=2):
@@ -51,7 +51,6 @@ def test_two_experiments_with_one_save_directory(dense, tmp_path):
     assert [event["rollout_id"] for event in read_events(tmp_path / "c/events.jsonl") if event.kind == "loaded"] == [1]
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize("release", ["24cfd57", "373a6b7", "1898d3d", "348bd976"])
 def test_a_run_of_an_earlier_release_resumes(dense, tmp_path, release):
     """The release has run `launch` with `INTERRUPTED`. Its first checkpoint is left out."""
@@ -65,7 +64,6 @@ def test_a_run_of_an_earlier_release_resumes(dense, tmp_path, release):
     assert (loaded["rollout_id"], loaded["identity"]) == (1, identity)
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize(
     ("stored", "options", "before", "after"),
     [
@@ -89,7 +87,6 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
     assert rollouts() == after
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize(
     ("release", "marked"),
     [
@@ -121,7 +118,6 @@ def test_a_run_with_dataset_positions_resumes_and_saves_for_recovery(tmp_path, r
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime")
 def test_an_evaluation_of_an_older_checkpoint_leaves_the_run_alone(tmp_path):
     job = make_job(tmp_path / "job")
     status, output = launch(job, tmp_path, "a", "--save-interval 2 --recovery-save-interval 1")

@@ -4,11 +4,10 @@ import cells
 import pytest
 from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks import timeouts
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 
 class HangingEngine(RecordingEngine):
@@ -23,8 +22,6 @@ class HangingEngine(RecordingEngine):
 def test_a_server_that_hangs_in_an_update_is_stopped_and_costs_no_cell(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
 
-    if FRAMEWORK == "miles":
-        monkeypatch.setattr("trainer_hooks.frameworks.miles_0_1.cells.wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     monkeypatch.setattr(timeouts, "MARGIN_S", 12.0)
     engines = [HangingEngine(tmp_path / str(number)) for number in range(2)]

@@ -12,7 +12,7 @@ from trainer_hooks.frameworks.driver.step_advice import KEEP_ACTIVATIONS
 from trainer_hooks.frameworks.rank import gpu_memory
 
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.slow]
 
 
 class _MallocInfo(ctypes.Structure):

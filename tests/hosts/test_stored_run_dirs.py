@@ -17,7 +17,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.report.run_report import run_page
 
-pytestmark = [pytest.mark.only("slime-v0.4.0", "miles-v0.2.1"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime-v0.4.0", "miles"), pytest.mark.timeout(2 * LIMIT_S)]
 
 
 @pytest.fixture(params=["f3ffb8ed"])

@@ -6,7 +6,7 @@ import pytest
 from framework_runs import LIMIT_S
 from launched import PROTECTED, train
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 
 @pytest.mark.timeout(LIMIT_S + 60)

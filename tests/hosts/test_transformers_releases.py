@@ -12,7 +12,7 @@ from framework_runs import PLAIN_PYTHON
 
 from tests.chaos.testbed.train_host import outside
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 ROOT = Path(__file__).parents[2]
 SUPPORT = ROOT / "tests/fast/support"

@@ -1,4 +1,4 @@
-"""The commands of docs/trial.md run as written on the frameworks' real scripts, and give what the page promises.
+"""The commands of docs/trial.md run as written on slime's real script, and give what the page promises.
 
 SGLang is the real one. `trial_shell.py` shrinks the model, and replaces the scripts' cluster commands.
 """
@@ -17,7 +17,7 @@ import pytest
 from framework_runs import LIMIT_S
 from our_warnings import our_warnings
 from real_run import contents
-from trial_shell import CHECKOUT, shell
+from trial_shell import shell
 
 from megatron_rollout import __version__
 from tests.chaos.testbed.no_gpu import FRAMEWORK
@@ -27,16 +27,13 @@ from trainer_hooks.report.trial_report import page
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SHARE
 
 PAGE = (Path(__file__).parents[2] / "docs/trial.md").read_text()
-LAUNCH_SLIME, LAUNCH_MILES, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)
+LAUNCH_SLIME, _, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)
 ONE_CELL = STEPS.pop(4)  # It replaces the last command of step 4.
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.slow, pytest.mark.timeout(4 * LIMIT_S)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.slow, pytest.mark.timeout(4 * LIMIT_S)]
 
 
 def prepare(checkout):
     """Follow "Prepare". Return its shell commands, and the framework's files whose shell commands will run."""
-    if FRAMEWORK == "miles":
-        helpers = CHECKOUT / "miles/utils/external_utils/command_utils.py"
-        return LAUNCH_MILES + FUNCTION, [checkout / re.search(r"scripts/\S+", LAUNCH_MILES)[0], helpers]
     original, copy = re.search(r"here `(\S+)`, to `(\S+)`", PAGE).groups()
     text = (checkout / original).read_text()
     for old, new in re.findall(r"(?m)^-(   .*)\n\+(.*)", PAGE):
@@ -114,14 +111,13 @@ def test_lean_steps_and_cells_have_the_frameworks_gradient_norms_also_if_a_cell_
     assert len(plain) == 6 and min(plain) > 0 and cells == pytest.approx(plain, rel=1e-4)
     assert results(output)[3:7] == ["passed"] * 4 and "clean; steps: 3, samples: 24, deaths: 1" in output
     assert "2 of 3 rollouts were lean" in output
-    omitted = 8 * (FRAMEWORK == "slime")  # Miles' script has --dump-details.
-    assert f"| 24, of which {omitted} were omitted |" in run_page(trial.scratch / "lean")
+    assert "| 24, of which 8 were omitted |" in run_page(trial.scratch / "lean")
 
 
 def test_the_live_run_keeps_its_logprobs_and_shows_its_generation(trial):
     output, rows = trial.step(5), rollout_rows(trial.scratch / "live")
-    mismatch, suffix = "train/train_rollout_logprob_abs_diff", OF_TRAINED * (FRAMEWORK == "slime")
-    assert len(rows) == 12 and max(row[mismatch + suffix * row[HAS_OMITTED]] for row in rows) < 1e-5
+    mismatch = "train/train_rollout_logprob_abs_diff"
+    assert len(rows) == 12 and max(row[mismatch + OF_TRAINED * row[HAS_OMITTED]] for row in rows) < 1e-5
     assert [row["rollout_id"] for row in rows if "train/kl_loss" in row] == [0, 3, 10]
     assert all(0 < row[SHARE] < 1 for row in rows)
     assert [SAVED_RATIO in row for row in rows] == [False] * 4 + [True] * 8 and "--lean-steps has saved" in output
@@ -185,8 +181,7 @@ def test_the_trial_ends_with_a_report_that_can_be_published(trial):
     )
     assert re.search(r"- Versions of the servers: megatron-rollout \S+, torch 2\S+, megatron-core 0", output)
     sglang, ours = map(float, re.search(r"is (\S+) for SGLang, and (\S+) in the live run", output).groups())
-    assert ours < 1e-5
-    assert sglang < 1e-5 or FRAMEWORK == "miles"  # Its trainer starts from other weights than the tiny checkpoint's.
+    assert ours < 1e-5 and sglang < 1e-5
     assert not re.search(r"(?<!\w)/\w|127\.0\.0\.1|Qwen3-4B|tree house", output)
 
 
@@ -251,11 +246,9 @@ README_OPTIONS = {
 @pytest.mark.parametrize("case", README_OPTIONS)
 def test_a_correct_run_with_the_readmes_options_prints_no_warning(trial, tmp_path, case):
     """The run has --run-dir where the trial has --scratch-dir."""
-    launch, scripts = LAUNCH_MILES.replace("--scratch-dir", "--run-dir"), trial.scripts
-    if FRAMEWORK == "slime":
-        script = scripts[0].with_name("readme.sh")
-        script.write_text(scripts[0].read_text().replace("--scratch-dir", "--run-dir"))
-        launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *scripts]
+    script = trial.scripts[0].with_name("readme.sh")
+    script.write_text(trial.scripts[0].read_text().replace("--scratch-dir", "--run-dir"))
+    launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *trial.scripts]
     run, log = tmp_path / "run", tmp_path / "output.log"
     options = f"{README_OPTIONS[case]} --num-rollout 5 --load="  # The script's own run is under way.
     with trial.terminal.run(f"{launch}launch {run} {options}", scripts, log) as process:

@@ -1,4 +1,4 @@
-"""--true-on-policy in front of the frameworks, with the GPU kernels in Triton's interpreter."""
+"""--true-on-policy in front of slime, with the GPU kernels in Triton's interpreter."""
 
 import argparse
 import contextlib
@@ -40,7 +40,7 @@ CP2 = "--context-parallel-size 2"
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
 REPORTER = "trainer_hooks.frameworks.rank.on_policy"
 
-pytestmark = [pytest.mark.only("slime", "miles-v0.1.0"), pytest.mark.timeout(LIMIT_S + 60)]
+pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(LIMIT_S + 60)]
 
 
 def interpret(args):
@@ -115,14 +115,12 @@ SLIME_LAYOUTS = {
 }
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize("layout", SLIME_LAYOUTS)
 def test_slime_trains_on_the_bits_of_its_rollouts(tmp_path, interpreted_servers, layout):
     experts, options = SLIME_LAYOUTS[layout]
     assert_exact(*launch(tmp_path, f"--true-on-policy {options}", experts=experts))
 
 
-@pytest.mark.only("slime")
 def test_cells_of_tp1_stay_exact_for_a_server_of_tp2_when_one_is_killed(tmp_path, interpreted_servers):
     cells = "--num-trainer-cells 2 --on-cell-failure wait --inject-fault before_vote:SIGKILL:trainer:1@1"
     assert_exact(*launch(tmp_path, f"--true-on-policy {cells} --micro-batch-size 2 --rollout-num-gpus-per-engine 2"))
@@ -176,7 +174,6 @@ IN_BFLOAT16 = {
 }
 
 
-@pytest.mark.only("slime")
 @pytest.mark.transformer_engine
 @pytest.mark.parametrize("case", IN_BFLOAT16)
 def test_slime_is_exact_in_bfloat16_over_a_weight_update(tmp_path, monkeypatch, interpreted_servers, case):
@@ -189,16 +186,9 @@ def test_slime_is_exact_in_bfloat16_over_a_weight_update(tmp_path, monkeypatch, 
     assert_no_difference_is_reported(tmp_path, rollouts=2)
 
 
-@pytest.mark.only("slime")
 def test_without_the_option_the_logprobs_differ(tmp_path, interpreted_servers):
     differences, metric = launch(tmp_path, gpus(1, 1), rollouts=1)
     assert differences.any() and any(metric("train_rollout_logprob_abs_diff"))
-
-
-@pytest.mark.only("miles-v0.1.0")
-@pytest.mark.slow
-def test_miles_own_flag_means_the_same(tmp_path, interpreted_servers):
-    assert_exact(*launch(tmp_path, f"--true-on-policy-mode {gpus(2, 1)} {TP2}"))
 
 
 class Recording(TrainActor):
@@ -212,14 +202,21 @@ class Recording(TrainActor):
 
         def record_first_gradients():
             for name, parameter in self.model[0].named_parameters():
-                self.found["gradients"].setdefault(name, parameter.main_grad.numpy().copy())
+                if parameter.requires_grad:
+                    self.found["gradients"].setdefault(name, parameter.main_grad.numpy().copy())
             return step()
 
         self.optimizer.step = record_first_gradients
         return start
 
     def compute_log_prob(self, iterators, *rest, **options):
-        found = super().compute_log_prob(iterators, *rest, **options)
+        return self._keep(super().compute_log_prob(iterators, *rest, **options), iterators, options)
+
+    def _compute_log_prob(self, iterators, *rest, **options):
+        """Miles has this name for it."""
+        return self._keep(super()._compute_log_prob(iterators, *rest, **options), iterators, options)
+
+    def _keep(self, found, iterators, options):
         tokens = iterators[0].rollout_data["tokens"]
         name = f"{options['store_prefix']}log_probs"
         self.found[name] = {tuple(t.tolist()): p.tolist() for t, p in zip(tokens, found[name], strict=True)}
@@ -271,18 +268,8 @@ def with_transformer_engine(*arguments):
     return importlib.import_module("trial_runs").with_transformer_engine(*arguments)
 
 
-@pytest.mark.parametrize(
-    ("options", "ranks", "layers"),
-    [
-        pytest.param(
-            TP2, 4, with_transformer_engine, marks=[pytest.mark.transformer_engine, pytest.mark.only("slime")]
-        ),
-        pytest.param(
-            "--qkv-format bshd --cp-comm-type all_gather", 2, local_layers, marks=pytest.mark.only("miles-v0.1.0")
-        ),
-    ],
-)
-def test_context_parallelism_changes_no_logprob_and_the_option_no_gradient(dense, options, ranks, layers):
+def check_context_parallelism(dense, options, ranks, layers):
+    """Require that it changes no logprob, and that --true-on-policy changes no gradient."""
     common = "--make-vocab-size-divisible-by 2 --micro-batch-size 8"
     exact, plain = (record(dense, f"{common} {CP2} {options}", ranks, flag, layers) for flag in (True, False))
     (alone,) = record(dense, common, layers=layers)
@@ -296,6 +283,11 @@ def test_context_parallelism_changes_no_logprob_and_the_option_no_gradient(dense
     ]
     print(f"the largest relative error of {len(errors)} gradients is {max(errors):.1e}")
     assert all(error < 1e-4 for error in errors)
+
+
+@pytest.mark.transformer_engine
+def test_context_parallelism_changes_no_logprob_and_the_option_no_gradient(dense):
+    check_context_parallelism(dense, TP2, 4, with_transformer_engine)
 
 
 LLAMA_3_1 = dict(
@@ -326,7 +318,6 @@ def distance_from_transformers(job, logprobs):
     return max(errors)
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize("kind", SCALED_ROPE)
 @pytest.mark.parametrize("layers", ["local", pytest.param("transformer_engine", marks=pytest.mark.transformer_engine)])
 def test_without_the_option_the_trainer_has_the_logprobs_of_transformers(tmp_path, kind, layers):
@@ -348,7 +339,6 @@ def test_without_the_option_the_trainer_has_the_logprobs_of_transformers(tmp_pat
     assert errors[True] < 1e-5 < 1e-3 < errors[False]
 
 
-@pytest.mark.only("slime")
 @pytest.mark.transformer_engine
 @pytest.mark.parametrize(("kind", "kl"), [("yarn", 0.0), ("llama3", 0.0), ("llama3", 0.1)])
 def test_the_trainer_has_the_rope_of_the_checkpoint(tmp_path, kind, kl):
@@ -362,7 +352,6 @@ def test_the_trainer_has_the_rope_of_the_checkpoint(tmp_path, kind, kl):
     assert (exact["ref_log_probs"] == exact["log_probs"]) == bool(kl)
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize(
     ("options", "current", "steps"), [("", True, 2), ("--use-rollout-logprobs", True, 1), ("", False, 0)]
 )
@@ -372,7 +361,6 @@ def test_a_difference_on_current_weights_is_a_warning(dense, options, current, s
     assert len(found["warnings"]) == steps and all("current weights" in line for line in found["warnings"])
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize(("resumes", "warnings"), [(False, [2, 2]), (True, [0, 0])])
 def test_a_difference_in_the_first_rollout_of_a_fresh_run_is_a_warning_in_any_script(dense, resumes, warnings):
     with started(dense, f"--custom-megatron-init-path {__name__}.as_if_generated", resumes_run=resumes) as host:
@@ -423,7 +411,6 @@ def test_only_synchronous_rollouts_count_as_current(dense, monkeypatch, script, 
     assert Settings(args).samples_are_current == current
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize(
     ("job", "options", "ranks", "dp"),
     [
@@ -443,7 +430,6 @@ def test_layouts_change_no_logprob_and_the_option_no_gradient(request, job, opti
     assert distance(start, end) > 1e-3 and distance(end, other_end) < 1e-5
 
 
-@pytest.mark.only("slime")
 def test_experts_that_each_tp_rank_holds_whole_are_trained_as_on_one_rank(experts):
     """With neither EP nor expert TP, each TP rank runs all experts on its own tokens. The norm counts them once."""
 
@@ -466,14 +452,11 @@ def test_experts_that_each_tp_rank_holds_whole_are_trained_as_on_one_rank(expert
 
 def test_what_is_not_covered_is_rejected_by_name(experts):
     args = Harness(experts).args
-    vars(args).update(
-        context_parallel_size=2, allgather_cp=True, fp8="e4m3", lora_rank=8, use_rollout_routing_replay=True
-    )
+    vars(args).update(context_parallel_size=2, allgather_cp=True, fp8="e4m3", use_rollout_routing_replay=True)
     vars(args).update(expert_tensor_parallel_size=2, tensor_model_parallel_size=16)
     with pytest.raises(ConfigError) as error:
         exact_arguments(args)
     names = ["--allgather-cp", "--fp8", "--use-rollout-routing-replay", "--expert-tensor-parallel-size", "16"]
-    names += ["--lora-rank"] * (installed().adapter.package == "miles")  # slime has no LoRA.
     assert len(error.value.problems) == len(names) and all(name in str(error.value) for name in names)
 
 

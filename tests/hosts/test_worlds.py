@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from worlds import Harness, TrainActor, answers, distance, train
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
+pytestmark = pytest.mark.only("slime")
 
 
 @pytest.mark.parametrize("job", ["dense", "experts"])

@@ -1,31 +1,24 @@
 """With --skip-zero-advantages, cells reach the weights of the framework alone, which trains every sample."""
 
-import math
-import os
 import random
 import re
 import shutil
 from types import SimpleNamespace
-from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 from cells import cells_of, rollout_data
-from framework_runs import LIMIT_S, running
 from worlds import Harness, bare_manager, call, distance, manager_class
 
 from megatron_rollout.config.flags import ConfigError
-from tests.chaos.slime import weights
-from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS
+from tests.chaos.testbed.job import ANSWERS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SHARE, SKIP
 
-pytestmark = pytest.mark.only("slime", "miles-v0.1.0")
-
-slime = pytest.mark.only("slime")
+pytestmark = pytest.mark.only("slime")
 
 MIXED, WRONG, RIGHT = [0.0, 1.0, 1.0, 0.25], [0.0] * 4, [1.0] * 4
 #: Its last two samples have the mean reward.
@@ -91,13 +84,11 @@ def mask_some(sample):
     ("more", "options"),
     [
         (f"{PER_TOKEN} --use-tis", dict(faults=["after_step:SIGKILL:trainer:0@1"])),
-        pytest.param("--use-kl-loss --kl-loss-coef 0 --ref-load {job}/hf", dict(cells=1), marks=slime),
-        pytest.param("--use-dynamic-batch-size --max-tokens-per-gpu 64", dict(size=2), marks=slime),
-        pytest.param(f"{PER_TOKEN} --advantage-estimator cispo", dict(size=2), marks=slime),
-        pytest.param(
-            f"{PER_TOKEN} --context-parallel-size 2 --cp-comm-type all_gather", dict(model_size=2), marks=slime
-        ),
-        pytest.param(f"{PER_TOKEN} --pipeline-model-parallel-size 2", dict(model_size=2, cells=1), marks=slime),
+        ("--use-kl-loss --kl-loss-coef 0 --ref-load {job}/hf", dict(cells=1)),
+        ("--use-dynamic-batch-size --max-tokens-per-gpu 64", dict(size=2)),
+        (f"{PER_TOKEN} --advantage-estimator cispo", dict(size=2)),
+        (f"{PER_TOKEN} --context-parallel-size 2 --cp-comm-type all_gather", dict(model_size=2)),
+        (f"{PER_TOKEN} --pipeline-model-parallel-size 2", dict(model_size=2, cells=1)),
     ],
     ids=["killed", "one cell", "two ranks", "two ranks by token", "cp", "pp"],
 )
@@ -106,7 +97,6 @@ def test_the_weights_are_those_of_the_framework_alone(dense, tmp_path, more, opt
     assert_same_weights(job, tmp_path, *more.format(job=job).split(), **options)
 
 
-@slime
 @pytest.mark.parametrize("replay", ["--use-routing-replay", "--use-rollout-routing-replay"])
 def test_an_moe_model_replays_the_routing_of_the_trained_samples(experts, tmp_path, replay):
     rng = np.random.default_rng(0)
@@ -119,7 +109,6 @@ def test_an_moe_model_replays_the_routing_of_the_trained_samples(experts, tmp_pa
     assert_same_weights(job, tmp_path, replay, faults=["before_vote:SIGKILL:trainer:1@1"])
 
 
-@slime
 def test_an_episode_in_several_rows_is_skipped_only_as_a_whole(dense, tmp_path):
     """Rows 0 and 2 of each group are one episode, so every episode of `TWO_LEFT` has one row without an advantage."""
 
@@ -134,7 +123,7 @@ def merged(rows):
     return {name: value for row in rows for name, value in row.items()}
 
 
-@pytest.mark.parametrize("average", ["", pytest.param(PER_TOKEN, marks=slime)])
+@pytest.mark.parametrize("average", ["", PER_TOKEN])
 def test_no_logged_mean_is_scaled_by_the_skipped_share(dense, tmp_path, average):
     """The framework alone is the reference twice: with all samples, and with only the trained ones.
 
@@ -162,9 +151,12 @@ def test_no_logged_mean_is_scaled_by_the_skipped_share(dense, tmp_path, average)
     lengths = [len(sample["tokens"]) for sample in torch.load(job / "0.pt")["samples"]]
     assert tokens(found) == pytest.approx(tokens(of_rest) + min(lengths)), "the stored batch ends with the padding"
     assert found[SHARE] == pytest.approx(1 - tokens(of_rest) / tokens(of_all))
+    work, of_one_gpu = (
+        logged["perf/actor_train_tflops"] * logged["perf/actor_train_time"] for logged in (found, of_rest)
+    )
+    assert (4 if average else 2) * work == pytest.approx(of_one_gpu, rel=0.15), "all GPUs share the trained tokens"
 
 
-@slime
 def test_a_rollout_without_signal_logs_no_mean_of_nothing(dense, tmp_path):
     job = job_with(dense, tmp_path / "job", REWARDS[2:])
     found = merged(in_cells(job, tmp_path, PER_TOKEN, "--use-rollout-entropy", cells=1, rollouts=1)[1])
@@ -173,7 +165,6 @@ def test_a_rollout_without_signal_logs_no_mean_of_nothing(dense, tmp_path):
     assert names.isdisjoint({"train/entropy_loss", "train/ppo_kl", "rollout/log_probs", "rollout/entropy"})
 
 
-@slime
 def test_the_ranks_reject_what_the_command_line_did_not_show(experts, tmp_path):
     """`cells_of` bypasses the launcher's check, as the options of a role or the configuration of a bridge do."""
     auxiliary = ["--moe-router-load-balancing-type", "aux_loss", "--moe-aux-loss-coeff", "0.1"]
@@ -181,7 +172,6 @@ def test_the_ranks_reject_what_the_command_line_did_not_show(experts, tmp_path):
         in_cells(experts, tmp_path, *auxiliary, cells=1)
 
 
-@slime
 def test_a_run_without_the_option_says_once_what_it_could_save(dense, tmp_path, caplog, monkeypatch):
     """Without its thresholds, the advice does not depend on the machine's speed."""
     for name in ("_WORTHWHILE", "_LEAST_SAVED_S"):
@@ -202,12 +192,7 @@ def normalized(args, rewards):
         SimpleNamespace(get_reward_value=lambda _, x=x: x, index=i, group_index=i // size, rollout_id=None)
         for i, x in enumerate(rewards)
     ]
-    try:
-        from miles.ray.rollout.train_data_conversion import _post_process_rewards
-    except ImportError:
-        manager = bare_manager(manager_class(), args)
-        return getattr(manager, "batch_builder", manager)._post_process_rewards(samples)[1]
-    return _post_process_rewards(args, samples, None)[1]
+    return bare_manager(manager_class(), args).batch_builder._post_process_rewards(samples)[1]
 
 
 @pytest.mark.parametrize("divides", [True, False])
@@ -226,49 +211,3 @@ def test_equal_rewards_count_as_equal_whatever_rounding_leaves(divides):
         assert zero_advantage_rows(args, batch) == set(range(100 * size)), f"in groups of {size}"
         largest = max(largest, *map(abs, advantages[: 100 * size]))
     assert largest > 0
-
-
-def run_script(job, output, *more):
-    """Run the framework's train.py on Ray. Return the final weights, and the first point of each curve in TensorBoard."""
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
-    output.mkdir()
-    given = f"""--num-rollout 3 --use-tensorboard {NO_PROMPTS} --use-tis
-        --log-multi-turn --rollout-max-response-len 30
-        --save {output}/saved --save-interval 3 --save-hf {output}/{{rollout_id}}""".split()
-    with (
-        mock.patch.dict(os.environ, TENSORBOARD_DIR=f"{output}/board"),
-        running(job, output / "log", *given, *more) as run,
-    ):
-        assert run.wait(LIMIT_S) == 0, (output / "log").read_text()[-4000:]
-    board = EventAccumulator(f"{output}/board", purge_orphaned_data=False).Reload()
-    first = {name: point.value for name in board.Tags()["scalars"] for point in board.Scalars(name) if point.step == 0}
-    return weights(output / "2"), first
-
-
-@pytest.mark.timeout(2 * LIMIT_S)
-def test_the_frameworks_own_script_with_a_killed_cell(dense, tmp_path):
-    """Only the first group of the first rollout has a signal, and its logprobs differ from those of the others."""
-    rewards = [[MIXED, RIGHT, WRONG, RIGHT], *REWARDS[1:]]
-
-    def mark(sample):
-        sample["rollout_log_probs"] = [-3.5 if sample["group_index"] == 0 else -4.0] * sample["response_length"]
-
-    job = job_with(dense, tmp_path / "job", rewards, mark)
-    cells = (
-        f"{SKIP} --num-trainer-cells 2 --output-dir {tmp_path}/events --inject-fault before_vote:SIGKILL:trainer:1@1"
-    )
-    found, logged = run_script(job, tmp_path / "cells", *cells.split())
-    expected, of_all = run_script(job, tmp_path / "alone")
-    assert distance(expected, found) < 1e-5 < 2e-3 < distance(expected, weights(job / "hf"))
-    report = audit(read_events(tmp_path / "events/events.jsonl"))
-    assert report.problems == [] and (report.counts["cell_dead"], report.counts["samples skipped"]) == (1, SKIPPED + 4)
-    whole = [name for name in of_all if re.search("reward|length|/loss|grad_norm", name)]
-    assert len(whole) > 10
-    assert {name: logged[name] for name in whole} == pytest.approx(
-        {name: of_all[name] for name in whole}, rel=1e-4, abs=1e-6
-    )
-    work, all_work = (one["perf/actor_train_tflops"] * one["perf/actor_train_time"] for one in (logged, of_all))
-    assert 2 * work / all_work == pytest.approx(1 - logged[SHARE], rel=0.15), "two GPUs share the trained tokens"
-    assert logged["rollout/rollout_log_probs" + OF_TRAINED] == pytest.approx(-3.5)
-    assert logged["train/tis" + OF_TRAINED] == pytest.approx(math.exp(-0.15), abs=0.1), "its logprobs are about -3.65"

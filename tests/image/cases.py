@@ -4,9 +4,7 @@ from dataclasses import dataclass
 
 from benchmarks.image.options import OFFLOADED_OPTIMIZER, SCORE_CENTERING
 
-_ALL = ("slime", "Miles")
-#: Miles v0.2.1 trains in cells of its own, into which the plugin injects no faults, so its cases are stops.
-_WITH_OUR_CELLS, _NEWER_MILES = ("slime", "Miles v0.1"), ("Miles v0.2",)
+_ALL, _MILES = ("slime", "Miles"), ("Miles",)
 _TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
 _FP8 = "--fp8-format e4m3 --fp8-recipe blockwise"
 _OURS = "--rollout-backend megatron --rollout-kv-cache-gb 0.5 --rollout-max-requests 16"
@@ -82,28 +80,28 @@ class Case:
 
 CASES = (
     Case("stopped-sglang", _REFERENCE, f"{_SGLANG} --colocate", cells=1, releases=_ALL, stopped=True),
-    Case("stopped-ours", _REFERENCE, f"{_OURS} --colocate", cells=1, releases=_ALL, stopped=True),
-    Case("stopped-critic", _CRITIC, f"{_OURS} --colocate", cells=1, releases=("slime", *_NEWER_MILES), stopped=True),
+    Case("stopped-ours", _REFERENCE, f"{_OURS} --colocate", cells=1, stopped=True),
+    Case("stopped-critic", _CRITIC, f"{_OURS} --colocate", cells=1, releases=_ALL, stopped=True),
     Case(
         "stopped-offloaded-optimizer",
         f"{_REFERENCE} {OFFLOADED_OPTIMIZER}",
         f"{_OURS} --colocate",
         cells=1,
-        releases=("slime", *_NEWER_MILES),
+        releases=_ALL,
         stopped=True,
     ),
     Case(
         "stopped-rematerialized",
         servers=f"{_OURS} --colocate --rematerialize-param-from-master-weight",
         cells=1,
-        releases=_NEWER_MILES,
+        releases=_MILES,
         stopped=True,
     ),
-    Case("stopped-separate", servers=_OURS, cells=1, server_gpus=1, releases=_NEWER_MILES, stopped=True),
+    Case("stopped-separate", servers=_OURS, cells=1, server_gpus=1, releases=_MILES, stopped=True),
     Case(
         "stopped-low-memory-logprobs",
         cells=1,
-        releases=_NEWER_MILES,
+        releases=_MILES,
         low_memory=True,
         stopped=True,
         only_on_gpus="Miles' kernel for fused logprobs",
@@ -121,10 +119,10 @@ CASES = (
         releases=("slime v0.4",),
         only_on_gpus="SGLang's speculative decoding",
     ),
-    Case("recorded-lean-steps", _REFERENCE, releases=_WITH_OUR_CELLS, lean=True),
-    Case("recorded-low-memory-logprobs", releases=_WITH_OUR_CELLS, low_memory=True),
-    Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", releases=_WITH_OUR_CELLS),
-    Case("live-sglang", servers=f"{_SGLANG} --colocate", releases=_WITH_OUR_CELLS),
+    Case("recorded-lean-steps", _REFERENCE, lean=True),
+    Case("recorded-low-memory-logprobs", low_memory=True),
+    Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", releases=_ALL),
+    Case("live-sglang", servers=f"{_SGLANG} --colocate"),
     Case(
         "live-restart",
         servers=f"{_OURS} --colocate --save {{run}}/saved --save-interval 1 --async-save --use-persistent-ckpt-worker",
@@ -135,7 +133,6 @@ CASES = (
         "recorded-critic",
         _CRITIC,
         kills=("before_vote:SIGKILL:critic:0@1", "after_step:SIGKILL:trainer:1@1"),
-        releases=_WITH_OUR_CELLS,
     ),
     Case("live-colocated-tp2", _TP2, f"{_OURS} {_TWO_GPUS} --colocate --check-weight-update-equal", cell_gpus=2),
     Case("live-separate-tp2", servers=f"{_OURS} {_TWO_GPUS}", server_gpus=2),
@@ -152,7 +149,7 @@ CASES = (
     Case("recorded-tp2", _TP2, cell_gpus=2),
     Case("recorded-cp2", "--context-parallel-size 2", cell_gpus=2),
     Case("recorded-planted-omission", planted=True),
-    Case("live-colocated", servers=f"{_OURS} --colocate", releases=_WITH_OUR_CELLS),
+    Case("live-colocated", servers=f"{_OURS} --colocate", releases=_ALL),
     Case("live-separate", servers=_OURS, server_gpus=2),
     Case(
         "live-moe-routing-replay",

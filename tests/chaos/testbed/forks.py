@@ -61,7 +61,7 @@ def hand_over() -> None:
         return
     if command[0] == "-m" and command[1].startswith("megatron_rollout."):  # It is light, and watches its parent.
         return
-    if any("process_trampoline" in word for word in command[:2]):  # Miles 0.2 checks its parent there.
+    if any("process_trampoline" in word for word in command[:2]):  # Miles checks its parent there.
         return
     descriptors = [int(name) for name in os.listdir("/proc/self/fd") if os.path.exists(f"/proc/self/fd/{name}")]
     with open(f"/proc/{os.getppid()}/comm") as parent:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ROLLOUTS, PROMPTS, ANSWERS = 3, 4, 4
@@ -63,7 +63,7 @@ def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False)
             --moe-ffn-hidden-size {config["moe_intermediate_size"]} --moe-router-dtype fp32
             --moe-router-load-balancing-type none --moe-token-dispatcher-type alltoall"""
     rollouts = "" if generates else f"--load-debug-rollout-data {directory}/{{rollout_id}}.pt --debug-train-only"
-    if IS_MILES_0_2 and not generates:  # It would read --prompt-data also for recorded rollouts.
+    if IS_MILES and not generates:  # It would read --prompt-data also for recorded rollouts.
         rollouts += " --disable-rollout-global-dataset"
     command_line = f"""
         {rollouts}

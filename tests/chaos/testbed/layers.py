@@ -95,7 +95,7 @@ def _submodules(mlp: Any) -> Any:
 
 def spec(args: Any, config: Any, vp_stage: int | None) -> TransformerBlockSubmodules:
     """Return the layer specification that the framework's `--spec` option loads."""
-    args = getattr(args, "backend", args)  # Miles 0.2 keeps Megatron's options there.
+    args = getattr(args, "backend", args)  # Miles keeps Megatron's options there.
     layer = layer_spec(qk_layernorm=args.qk_layernorm)
     parts = layer.submodules
     parts.input_layernorm = parts.pre_mlp_layernorm = IdentityOp

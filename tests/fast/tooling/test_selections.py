@@ -18,8 +18,8 @@ MARKS = {
         "quick": "contract",
         "long": "slow",
         "of_miles": "only('miles')",
-        "of_older_miles": "only('miles-v0.1.0')",
-        "also_of_older_miles": "only('slime', 'miles-v0.1.0')",
+        "of_slimes_main": "only('slime-main')",
+        "also_of_slimes_main": "only('slime')",
         "layers": "transformer_engine",
     },
 }
@@ -66,7 +66,7 @@ def select(tmp_path):
         ("slime-slow", ["long"]),
         ("miles", ["long", "of_miles"]),
         ("miles-te", ["layers"]),
-        ("older-miles", ["of_older_miles"]),
+        ("slime-main", ["of_slimes_main"]),
     ],
 )
 def test_a_selection_takes_what_those_above_it_leave(select, name, expected):

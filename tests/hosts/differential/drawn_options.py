@@ -135,7 +135,7 @@ def _has_slimes_patch() -> bool:
     return "pop('padding'" in (optimizer / "distrib_optimizer.py").read_text()
 
 
-def _is_comparable(trial: Trial, framework: str) -> bool:
+def _is_comparable(trial: Trial) -> bool:
     """Return whether the framework alone runs these options, with a result that does not depend on its DP size."""
     moe = trial["model"] == "moe"
     mtp = trial["model"] == "mtp"
@@ -158,14 +158,13 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
             _PRECISION_AWARE in trial.options and trial["dtype"] == "float32",
             _PRECISION_AWARE in trial.options and trial["save"] in unreadable,
             trial["estimator"] == "ppo" and mtp,
-            framework == "miles" and (trial["estimator"] in ("ppo", "cispo") or trial["optimizer"] == "reset"),
         )
     )
 
 
-def draw(seed: int, framework: str) -> Trial:
+def draw(seed: int) -> Trial:
     """Draw a model, and then other choices until they fit together."""
-    rng = random.Random(f"{framework} {seed}")
+    rng = random.Random(f"slime {seed}")
     model = rng.choice(list(OPTIONS["model"]))
     while True:
         choices = {
@@ -173,7 +172,7 @@ def draw(seed: int, framework: str) -> Trial:
             for kind, named in OPTIONS.items()
             if kind != "teacher"
         }
-        if _is_comparable(trial := Trial(choices | {"model": model}), framework):
+        if _is_comparable(trial := Trial(choices | {"model": model})):
             # The teacher is drawn last, so that it changes none of a seed's other choices.
             distilling = Trial(trial.choices | {"teacher": "megatron"})
-            return distilling if rng.random() < 0.25 and _is_comparable(distilling, framework) else trial
+            return distilling if rng.random() < 0.25 and _is_comparable(distilling) else trial

@@ -19,6 +19,7 @@ class InspectedActor(TrainActor):
     def __init__(self, *arguments: object, **options: object) -> None:
         super().__init__(*arguments, **options)
         tracking_module().log = self._log
+        self.init_options = {}
 
     def init(self, args, *arguments, **options):
         allow_saves(Path(f"{args.metrics_file}.{os.getpid()}"))

@@ -38,7 +38,7 @@ def main() -> None:
             began = time.monotonic()
             if began > deadline:
                 break
-            trial = draw(seed, FRAMEWORK)
+            trial = draw(seed)
             result = {"framework": FRAMEWORK, "seed": seed, "choices": trial.choices}
             try:
                 found = compare(Job.make(trial, root, root / str(seed), seed))

@@ -9,9 +9,7 @@ import pytest
 import torch
 from drawn_options import RESTART, Trial, draw
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
-
-pytestmark = pytest.mark.transformer_engine
+pytestmark = [pytest.mark.only("slime"), pytest.mark.transformer_engine]
 
 
 @pytest.fixture(scope="session")
@@ -42,7 +40,6 @@ def test_cells_train_as_the_framework_alone(make, case):
     assert differences(make(Trial(CASES[case]))) == []
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize(
     "choices",
     [
@@ -55,7 +52,6 @@ def test_skipping_zero_advantages_changes_no_state(make, choices):
     assert differences(make(Trial(choices | {"samples": "some without advantage"}))) == []
 
 
-@pytest.mark.only("slime")
 def test_cells_distill_a_teacher_beside_a_reference_model(make):
     choices = {"teacher": "megatron", "loss": "kl loss", "dtype": "float32", "after a death": "wait"}
     job = make(Trial(choices | {"death": "after_step"}))
@@ -69,7 +65,7 @@ def test_cells_distill_a_teacher_beside_a_reference_model(make):
 
 @pytest.mark.parametrize("seed", range(2))
 def test_drawn_options_in_bfloat16(make, seed):
-    trial = Trial(draw(seed, FRAMEWORK).choices | {"dtype": "bfloat16"})
+    trial = Trial(draw(seed).choices | {"dtype": "bfloat16"})
     assert differences(make(trial, seed=seed)) == []
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from megatron_rollout.runtime.threads import wait_until
 
-pytestmark = pytest.mark.transformer_engine
+pytestmark = [pytest.mark.only("slime"), pytest.mark.transformer_engine]
 
 
 def test_the_server_does_not_hold_the_pipe_of_the_resource_tracker():

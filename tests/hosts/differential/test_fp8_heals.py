@@ -19,7 +19,7 @@ from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 from trainer_hooks.cells.ranks.undefined_weights import checked_weights
 from trainer_hooks.frameworks.rank.state import StatefulRank
 
-pytestmark = pytest.mark.transformer_engine
+pytestmark = [pytest.mark.only("slime"), pytest.mark.transformer_engine]
 
 #: Transformer Engine's class for each --fp8-recipe that several cells accept.
 RECIPES = {

@@ -8,7 +8,7 @@ from drawn_options import OPTIONS, Trial
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
-pytestmark = pytest.mark.transformer_engine
+pytestmark = [pytest.mark.only("slime"), pytest.mark.transformer_engine]
 
 FP8 = ("--fp8-format", "e4m3", "--data-pad-size-multiplier", "32")
 KILL = ("--inject-fault", "before_vote:SIGKILL:trainer:1@0")

@@ -18,17 +18,16 @@ import forked
 import numpy as np
 import ray
 import torch
-from cells import group_of, object_store, rollout_data
+from cells import group_of, rollout_data
 from drawn_options import BATCH, ROLLOUTS, STEPS, Trial
 from framework_modules import framework_module
 from inspected_actor import InspectedActor
 from installed_framework import installed
 from moe_job import make_moe_job
-from worlds import Harness, actor_arguments, other_models
+from worlds import Harness, other_models
 
 from megatron_rollout.distributed.ports import bind_socket
 from tests.chaos.testbed import job
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.launcher import launch
 from trainer_hooks.frameworks.launcher.plan import Plan
@@ -47,7 +46,7 @@ _COMMON = (
     f"--num-rollout {ROLLOUTS} --rollout-batch-size {STEPS[0] * BATCH // _ANSWERS} --n-samples-per-prompt {_ANSWERS} "
     f"--global-batch-size {BATCH} --adam-eps 1e-3 --data-pad-size-multiplier 1 --attention-softmax-in-fp32"
 )
-#: These change no result. With the last one, both frameworks alone fail an assertion in their second rollout.
+#: These change no result. With the last one, slime alone fails an assertion in its second rollout.
 _ONLY_IN_CELLS = ("--async-save", "--colocate", "--skip-zero-advantages", "--overlap-grad-reduce")
 #: What every rank would import while it starts.
 _PRELOAD = ["trial_runs", "torch._dynamo", "transformers.models.qwen3", "transformers.models.auto.tokenization_auto"]
@@ -126,8 +125,6 @@ class InCells:
         *critics, actor = self.groups
         data = rollout_data(actor, rollout)
         actor.async_train(rollout, data, *(critic.async_train(rollout, data) for critic in critics))
-        if actor.args.offload_train:
-            actor.offload()  # Miles leaves this to its script.
         for group in self.groups:
             group.cells.gather(wait=True)
 
@@ -176,8 +173,6 @@ class Job:
         if self.trial["teacher"] == "megatron":
             given += ["--opd-teacher-load", str(_teacher(self.model, self.trial["model"]))]
         own = [word for word in self.trial.options if name == "cells" or word not in _ONLY_IN_CELLS]
-        if name == "alone" and FRAMEWORK == "miles":  # Only its script would offload.
-            own = [word for word in own if word != "--offload-train"]
         options = functools.partial(with_transformer_engine, gpus=gpus)
         with mock.patch.dict(os.environ, TESTBED_BFLOAT16="1" * (self.trial["dtype"] == "bfloat16")):
             host = Harness(self.model, *given, *own, *more, options=options, add=add)
@@ -212,7 +207,7 @@ class Job:
                 with bind_socket("127.0.0.1") as free:
                     port = free.getsockname()[1]
                 start = ray.remote()(InspectedActor).options().remote
-                worlds.append([start(*actor_arguments(args, role, size, rank, port)) for rank in range(size)])
+                worlds.append([start(size, rank, "127.0.0.1", port) for rank in range(size)])
                 calls = [rank.init_alone.remote(args, role) for rank in worlds[-1]]
                 ray.get(calls, timeout=_TIMEOUT_S)
             if not args.offload_train:  # slime's `init` then leaves the reference model's weights in the model.
@@ -232,7 +227,7 @@ class Job:
         launch.use_trainer_cells(installed(), args, Plan(""))
         places = (None, list(range(gpus)), list(range(gpus)))
         groups: list[Any] = []
-        with forked.cluster(str(self.directory / "ranks.log")), object_store():
+        with forked.cluster(str(self.directory / "ranks.log")):
             try:
                 for role, own in reversed(self._roles(args).items()):
                     group = group_of(actor, own, 1, gpus, places, role=role, **other_models(own, role))

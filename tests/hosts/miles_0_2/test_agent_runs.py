@@ -17,6 +17,8 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("miles")
+
 #: The trainer starts from random weights, so grammars write the turns.
 TURNS = [r'<tool_call>\{"name": "add", "arguments": \{"a": 2, "b": 40\}\}</tool_call>', r"It is 42\."]
 
@@ -47,7 +49,6 @@ def use_bytes(path):
     tokenizer.save(str(path))
 
 
-@pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypatch):
     output, saved, log = tmp_path / "run", tmp_path / "rollouts", tmp_path / "log"

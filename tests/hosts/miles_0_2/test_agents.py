@@ -32,7 +32,7 @@ from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.train_host import servers
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.timeout(600)]
 TOOL = {
     "type": "function",
     "function": {

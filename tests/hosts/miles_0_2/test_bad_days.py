@@ -16,7 +16,7 @@ from tests.chaos.testbed.job import ANSWERS, PROMPTS
 from trainer_hooks.audit import audit
 from trainer_hooks.stop import ACCEPTED, STOPPED
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
 
 
 def asynchronous(run):

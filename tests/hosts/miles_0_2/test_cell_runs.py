@@ -20,7 +20,7 @@ from test_whole_runs import (
 
 from trainer_hooks.audit import audit
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.timeout(2 * LIMIT_S)]
 TWO = "--num-trainer-cells 2"
 #: The reference model moves, so a replacement has the right one only if its heal brings it.
 MOVING = "--use-kl-loss --kl-loss-coef 0.5 --ref-update-interval 2"

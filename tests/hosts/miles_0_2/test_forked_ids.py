@@ -7,7 +7,7 @@ import sys
 import pytest
 from framework_runs import LIMIT_S, forks
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.contract]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.contract]
 DRAW = "import ray, sys; assert 'miles.ray.placement_group' in sys.modules; print(ray.WorkerID.from_random().hex())"
 
 

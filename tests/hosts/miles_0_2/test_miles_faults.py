@@ -16,7 +16,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 
-pytestmark = pytest.mark.only("miles-v0.2.1")
+pytestmark = pytest.mark.only("miles")
 DISTILLS = "--use-opd --opd-type sglang --opd-log-prob-top-k 4 --opd-top-k-strategy only-teacher"
 CENTERS = "--loss-type score_centering --rollout-top-logprobs-num 4 --use-miles-router"
 DELTAS = "--update-weight-transfer-mode disk-delta --update-weight-disk-dir /d --update-weight-local-checkpoint-dir /l"

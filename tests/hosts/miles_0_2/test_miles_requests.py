@@ -16,6 +16,8 @@ from launched import PROTECTED
 from tests.chaos.testbed.train_host import servers
 from trainer_hooks.compare.recording import read_recording
 
+pytestmark = pytest.mark.only("miles")
+
 # The expected errors of rejected calls. The first four are unsupported, and the others have no sender here.
 REFUSED = {
     "pull_weights": "not supported",
@@ -32,7 +34,6 @@ REFUSED = {
 }
 
 
-@pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(600)
 def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     module = framework_module("backends.sglang_utils.sglang_api_client")
@@ -63,7 +64,6 @@ def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     assert all(REFUSED[name] in said[name] for name in said), said
 
 
-@pytest.mark.only("miles-v0.2.1")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_sends_its_token_without_storing_it_and_its_dumps_have_settings(tmp_path: Path) -> None:
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --rollout-num-gpus 1 {PROTECTED}

@@ -14,10 +14,12 @@ from trainer_hooks.frameworks.adapter import adapter, installed_adapter, use_ada
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.options.rules import RULES
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.contract]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.contract]
 ENGINE = "--rollout-backend megatron"
 CELLS = "--num-trainer-cells 2 --actor-num-gpus-per-node 2"
 ONE_STEP = "--global-batch-size 16 --use-dynamic-batch-size --max-tokens-per-gpu 256"
+MILES_CELLS = "--run-dir DIR --actor-num-gpus-per-node 2 --use-fault-tolerance --ft-components train"
+LORA = "--lora-rank 4 --target-modules o_proj"
 SERVERS = ["rollout", "weight_update"]
 
 
@@ -47,7 +49,9 @@ def configuration(words, names):
         ),
         ("--run-dir DIR", dict(ft_components=SERVERS, indep_dp=False, log_probs_backend="torch")),
         ("--run-dir DIR --colocate --use-fault-tolerance", dict(use_fault_tolerance=False)),
-        (f"--run-dir DIR {CELLS} {ONE_STEP}", dict(ft_components=["train", *SERVERS], indep_dp=True)),
+        (f"--run-dir DIR {CELLS}", dict(ft_components=SERVERS, indep_dp=False)),
+        (f"{MILES_CELLS} {ONE_STEP}", dict(ft_components=["train", *SERVERS], indep_dp=True)),
+        (f"{MILES_CELLS} {CELLS}", dict(ft_components=SERVERS, indep_dp=False)),
         ("--low-memory-logprobs", dict(log_probs_backend="fused")),
         ("--lean-steps --use-kl-loss", dict(zero_advantage_has_no_gradient=True, use_kl_loss=True)),
         ("--lean-steps --use-kl-loss --kl-loss-coef 0.1", dict(zero_advantage_has_no_gradient=False)),
@@ -62,7 +66,7 @@ def test_an_option_turns_on_the_feature_of_miles(words, line, expected):
     [
         ("--save DIR --save-interval 1", "None"),
         ("--run-dir DIR --save-debug-event-data DIR/checkpoints/events", "DIR/checkpoints/events"),
-        (f"--run-dir DIR {CELLS} {ONE_STEP} --num-rollout 0", "DIR/evaluations/*/events"),
+        (f"{MILES_CELLS} {ONE_STEP} --num-rollout 0", "DIR/evaluations/*/events"),
     ],
 )
 def test_only_the_user_and_miles_checkers_get_its_debug_log(words, tmp_path, line, directory):
@@ -73,11 +77,12 @@ def test_only_the_user_and_miles_checkers_get_its_debug_log(words, tmp_path, lin
 @pytest.mark.parametrize(
     ("line", "remedy"),
     [
-        (CELLS, "use --global-batch-size 16"),
-        (f"{CELLS} {ONE_STEP} --colocate", "With --run-dir alone, a failure restarts the run"),
+        (MILES_CELLS, "use --global-batch-size 16"),
+        (f"{MILES_CELLS} {ONE_STEP} --colocate", "to train in our cells instead, add --num-trainer-cells 2"),
+        (f"--run-dir DIR {CELLS} --keep-old-actor", "leave it out, or use one cell"),
+        (f"{ENGINE} --true-on-policy {LORA}", "--true-on-policy excludes --lora-rank"),
         (f"{ENGINE} --max-rollouts-ahead 1", "train_async.py with --fully-async"),
         ("--run-dir DIR --skip-zero-advantages", "use --lean-steps"),
-        ("--run-dir DIR --control-port 0", "--control-port: it needs our own trainer cells"),
     ],
 )
 def test_a_refusal_names_the_remedy(words, line, remedy):

@@ -8,7 +8,7 @@ from framework_runs import LIMIT_S, forks, job_processes
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.nodes import local_nodes
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
 STOPPED = 130
 SCRIPT = f"""{" ".join(sglang_servers.OPTIONS)} --rollout-num-gpus 2 --custom-rm-path experiment.reward --num-rollout 200
     {QUICK}"""

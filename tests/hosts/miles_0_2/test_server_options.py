@@ -18,7 +18,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 
-pytestmark = pytest.mark.only("miles-v0.2.1")
+pytestmark = pytest.mark.only("miles")
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -28,7 +28,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.export.framework import export_model
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.timeout(2 * LIMIT_S)]
 STATE = ("param", "exp_avg", "exp_avg_sq")
 FILTER = "--over-sampling-batch-size 6 --dynamic-sampling-filter-path fake_rollouts.keeps_some"
 LEGACY_FUNCTION = "--rollout-function-path miles.rollout.sglang_rollout.generate_rollout"

@@ -13,7 +13,7 @@ import psutil
 import pytest
 import torch
 from experiment import COLOCATED, QUICK, SYNTHETIC, weights
-from framework_runs import LIMIT_S, PYTHON, job_processes
+from framework_runs import LIMIT_S, PYTHON, breakable, job_processes
 from interpreted_kernels import servers_python, use_interpreter
 from safetensors.torch import load_file
 
@@ -21,7 +21,7 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.frameworks.logged_metrics import metrics_in
 
-pytestmark = [pytest.mark.only("miles-v0.2.1"), pytest.mark.timeout(LIMIT_S)]
+pytestmark = [pytest.mark.only("miles"), pytest.mark.timeout(LIMIT_S)]
 STOPPED = 130
 ROLLOUTS = 6
 KL = "--use-kl-loss --kl-loss-coef 0"
@@ -102,6 +102,21 @@ def test_the_servers_need_the_admin_token_and_a_killed_one_is_replaced_within_th
     token = (run.run / "admin_token").read_bytes()
     files = [*run.folder.rglob("*"), *Path(nodes.environment["RAY_TMPDIR"]).glob("ray/session_latest/logs/**/*")]
     assert [file.name for file in files if file.is_file() and token in file.read_bytes()] == ["admin_token"]
+
+
+@pytest.mark.slow
+def test_a_server_that_dies_in_a_weight_update_costs_no_cell_of_two_ranks(experiment, tmp_path):
+    """The control API makes the only cell one of ours."""
+    live = f"--rollout-python {breakable(tmp_path)} --custom-rm-path experiment.reward --num-rollout 200"
+    run = experiment(SERVERS, QUICK, live, gpus=2)
+    with run.launched("--control-port 0", STOPPED):
+        run.until(lambda: run.events("committed"))
+        (tmp_path / "fault").write_text("refit SIGKILL\n")
+        run.until_replaced(updates=2)
+        run.stop()
+    assert [event["side"] for event in run.events("cell_dead")] == ["rollout"] and len(run.events("run_started")) == 1
+    run.check_nothing_is_lost(run.events()[-1]["saved"])
+    assert max(run.metrics("train/train_rollout_logprob_abs_diff").values()) < 1e-5
 
 
 def test_a_server_that_fails_in_its_start_ends_the_launch_with_its_error(experiment, tmp_path):
@@ -186,7 +201,7 @@ def test_a_colocated_critic_resumes_after_a_stop(experiment, alone):
 @pytest.mark.slow
 def test_miles_own_cells_heal_a_killed_one_within_the_launch(experiment, alone):
     run = experiment(TRAIN_ONLY, ONE_STEP, QUICK, gpus=2, TESTBED_BFLOAT16="1")
-    with run.launched("--num-trainer-cells 2"), run.held_in(4) as wait_for_later:
+    with run.launched("--use-fault-tolerance --ft-components train"), run.held_in(4) as wait_for_later:
         with run.held_in(2) as wait:
             wait()
             ranks(run)[0].kill()

@@ -23,6 +23,8 @@ from trainer_hooks.events.log import read_events
 from trainer_hooks.view import dashboard
 from trainer_hooks.view.feed import Feed
 
+pytestmark = pytest.mark.only("slime")
+
 sys.path.append(str(Path(__file__).parents[3] / "docs/recipes"))
 HARD = WORDS[::2]
 _INDEX = ContextVar("index")
@@ -69,7 +71,6 @@ def teach(checkpoint):
     model.save_pretrained(checkpoint)
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_right_answers_get_the_full_reward_although_a_server_dies(tmp_path):
     teach(make_job(tmp_path / "job", characters=string.printable) / "hf")

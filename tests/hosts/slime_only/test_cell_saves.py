@@ -4,11 +4,14 @@ import os
 import signal
 import time
 
+import pytest
 import worlds
 from cells import cells_of, rollout_data
 
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories
+
+pytestmark = pytest.mark.only("slime")
 
 
 def train(group, rollout):

@@ -11,6 +11,8 @@ from tiny_vlms import PAD, START, VIDEO, make_vlm, picture
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import iter_events
 
+pytestmark = pytest.mark.only("slime")
+
 
 def make_job(job):
     """Write a Qwen3.5 and its prompts. It has no Gated DeltaNet layers, because slime's need a GPU."""
@@ -26,7 +28,6 @@ def make_job(job):
             print(json.dumps({"prompt": "<image>" * len(images) + "what", "images": images, "answer": ""}), file=file)
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_slime_trains_on_images_while_a_cell_dies(tmp_path):
     make_job(job := tmp_path / "job")

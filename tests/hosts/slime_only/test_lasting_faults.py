@@ -12,10 +12,11 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime")
+
 ROLLOUTS = 24
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize(
     ("fault", "deaths"),
@@ -56,7 +57,6 @@ class Leaking(worlds.TrainActor):
         return super().train(rollout_id, *given, **named)
 
 
-@pytest.mark.only("slime")
 def test_a_cell_whose_ranks_all_run_out_of_memory_is_replaced(dense, tmp_path):
     with cells.cells_of(dense, tmp_path, cells=2, size=2, actor=Leaking) as (group,):
         for rollout in range(2):
@@ -74,7 +74,6 @@ class Occupied(worlds.TrainActor):
         return super().train(rollout_id, *given, **named)
 
 
-@pytest.mark.only("slime")
 def test_a_cell_whose_gpu_a_stray_process_holds_stays_out_of_the_batch(dense, tmp_path):
     with cells.cells_of(dense, tmp_path, cells=2, wait=True, actor=Occupied) as (group,):
         group.async_train(0, [SimpleNamespace(inner=cells.whole_batch(group, 0))])

@@ -2,8 +2,12 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from tests.chaos.schedules import Mishap, Schedule
 from tests.chaos.testbed import random_trial
+
+pytestmark = pytest.mark.only("slime")
 
 
 def test_the_last_rollout_waits_until_the_run_has_noticed_the_death_of_a_killed_replacement(monkeypatch, tmp_path):

@@ -11,6 +11,8 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime")
+
 ROOT = Path(__file__).parents[3]
 ROLLOUTS = 3
 SERVERS_PYTHON = f"""#!/bin/sh
@@ -19,7 +21,6 @@ exec {ROOT}/tests/simulated_gpu/run {PLAIN_PYTHON} "$@"
 """
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_three_rollouts_with_cuda_graphs_and_weight_updates(tmp_path):
     """The trainer has the node's first four GPUs, and two servers of TP 2 have the others."""

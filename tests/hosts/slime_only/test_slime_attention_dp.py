@@ -13,6 +13,8 @@ from moe_job import make_moe_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime")
+
 ROLLOUTS = 3
 
 
@@ -26,7 +28,6 @@ def _server():
     raise AssertionError("no server is running")
 
 
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_the_run_survives_a_rank_of_the_second_group(tmp_path):
     output, log, deadline = tmp_path / "run", tmp_path / "log", time.monotonic() + LIMIT_S

@@ -199,7 +199,7 @@ def test_a_reshardable_checkpoint_with_padded_buckets_holds_the_optimizer(job, t
     monkeypatch.setenv("TESTBED_BFLOAT16", "1")  # In float32, the master weights would be views of the weights.
     (gate := tmp_path / "gate").touch()
     more = "--dist-ckpt-optim-fully-reshardable", "--overlap-grad-reduce", "--ddp-bucket-size", "3000"
-    layout = {"cells": 1, "actor": slow_writer(gate, None), "prepare": handle_inherited_faults}
+    layout = {"cells": 1, "actor": slow_writer(gate), "prepare": handle_inherited_faults}
     saved = str(tmp_path / "saved")
     with cells_of(job, tmp_path / "first", *more, "--save", saved, "--save-interval", "1", **layout) as (group,):
         group.async_train(0, rollout_data(group, 0))

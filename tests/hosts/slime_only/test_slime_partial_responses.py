@@ -22,6 +22,8 @@ from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import token_of
 
+pytestmark = pytest.mark.only("slime")
+
 LENGTH, SAMPLES = 200, 16
 
 
@@ -82,16 +84,13 @@ async def generate(args, sample, sampling_params):
     return await asyncio.wait_for(sglang_rollout.generate(args, sample, sampling_params | fixed), 300)
 
 
-CENTERING = [pytest.mark.only("slime"), pytest.mark.slow]
-
-
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize(
     "sampling",
     [
-        pytest.param("--rollout-top-p 0.7", marks=pytest.mark.only("slime")),
-        pytest.param("--rollout-top-p 0.7 --use-score-centering", marks=CENTERING),
-        pytest.param("--use-score-centering --score-centering-top-k 8", marks=CENTERING),
+        "--rollout-top-p 0.7",
+        pytest.param("--rollout-top-p 0.7 --use-score-centering", marks=pytest.mark.slow),
+        pytest.param("--use-score-centering --score-centering-top-k 8", marks=pytest.mark.slow),
     ],
 )
 def test_saved_tokens_are_trained_with_their_nuclei_top_logprobs_and_experts(tmp_path, sampling):

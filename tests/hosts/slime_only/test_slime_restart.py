@@ -15,6 +15,8 @@ from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime")
+
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
     """Draw a batch of prompts and fail unless it is this rollout's. Return the job's synthetic samples."""
@@ -26,7 +28,6 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
 
 
 @pytest.mark.timeout(LIMIT_S + 60)
-@pytest.mark.only("slime")
 def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch):
     import slime
 
@@ -50,7 +51,6 @@ def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_restart_shrinks_to_the_remaining_node_and_grows_when_another_joins(tmp_path):
     """The scenarios check the cells, the servers, the dataset position, and that no process is left."""

@@ -7,8 +7,9 @@ from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime")
 
-@pytest.mark.only("slime")
+
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("layout", ["", "--colocate"], ids=["separate", "colocated"])
 def test_the_run_goes_on_when_the_router_and_then_all_servers_die(layout, tmp_path):

@@ -6,8 +6,9 @@ from framework_runs import LIMIT_S, PYTHON, running, trained_samples
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
+pytestmark = pytest.mark.only("slime")
 
-@pytest.mark.only("slime")
+
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_engines_serve_the_trainers_weights_after_a_cell_and_an_engine_die(tmp_path):
     """Cell 1 stays out, so cell 0 adopts its engine for several updates, in one of which that engine dies."""

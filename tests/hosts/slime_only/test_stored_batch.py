@@ -11,6 +11,8 @@ import torch
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import Options
 
+pytestmark = pytest.mark.only("slime")
+
 
 def options(**given):
     return SimpleNamespace(**dict.fromkeys(Options.__annotations__) | given, rollout_data_transport="object-store")
@@ -32,7 +34,6 @@ def make_batch(rng, count):
     )
 
 
-@pytest.mark.only("slime")
 @pytest.mark.parametrize(("count", "steps"), [(9, [[0, 3, 4], [5, 6, 7, 8]]), (1, [[0, 1]]), (2, [[2, 2], [1, 2]])])
 def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     from trainer_hooks.frameworks.driver import schedule
@@ -68,7 +69,6 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
         torch.testing.assert_close(header | columns, ray.get([box.inner])[0], rtol=0, atol=0)
 
 
-@pytest.mark.only("slime")
 def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monkeypatch):
     from trainer_hooks.frameworks.slime_0_4 import batches
     from trainer_hooks.frameworks.stored_batch import STORED

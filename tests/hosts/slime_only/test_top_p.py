@@ -4,8 +4,9 @@ import pytest
 import torch
 from framework_runs import LIMIT_S, PLAIN_PYTHON, running
 
+pytestmark = pytest.mark.only("slime")
 
-@pytest.mark.only("slime")
+
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_trainer_and_rollouts_agree_on_renormalized_logprobs(tmp_path):
     log = tmp_path / "log"

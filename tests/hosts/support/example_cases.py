@@ -1,13 +1,10 @@
-"""The example functions of slime and Miles, unchanged. Each case returns what `test_examples.py` compares.
+"""The example functions of slime, unchanged. Each case returns what `test_examples.py` compares.
 
 Search, sandboxes and simulated users are stand-ins that run no code, and note their calls in the stack's script.
 """
 
 import asyncio
-import base64
-import contextlib
 import importlib
-import io
 import itertools
 import json
 import sys
@@ -19,10 +16,8 @@ import httpx
 from framework_modules import framework_module as module
 from PIL import Image
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 
-IS_SLIME = FRAMEWORK == "slime"
 CHECKOUT = Path(module("utils").__path__[0]).parents[1]
 CHAT = "<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n"
 IMAGE_PROMPT = CHAT.format("<|vision_start|><|image_pad|><|vision_end|>Find x.")
@@ -32,9 +27,9 @@ LIST_TOOL = {"type": "function", "function": {"name": "ls", "parameters": {"type
 Sample, rollout = module("utils.types").Sample, module("rollout.sglang_rollout")
 
 
-def example(patches, slime, miles=None):
+def example(patches, folder):
     """Put an example's folder on the path, as its script does."""
-    patches.syspath_prepend(CHECKOUT / "examples" / (slime if IS_SLIME else miles or f"experimental/{slime}"))
+    patches.syspath_prepend(CHECKOUT / "examples" / folder)
 
 
 def stand_in(patches, name, **members):
@@ -53,10 +48,7 @@ def picture():
 async def episode(stack, args, turns=(), prompt=CHAT.format("6 * 7?"), label="42", sample=None, **fields):  # noqa: B008
     stack.script.turns = list(turns)
     sample = sample or Sample(index=0, group_index=0, prompt=prompt, label=label, **fields)
-    if IS_SLIME:
-        return await rollout.generate_and_rm(args, sample, dict(rollout.GenerateState(args).sampling_params))
-    common = module("rollout.inference_rollout.inference_rollout_common")
-    return await common.generate_and_rm(state := common.GenerateState(args), sample, state.sampling_params)
+    return await rollout.generate_and_rm(args, sample, dict(rollout.GenerateState(args).sampling_params))
 
 
 def outcomes(found):
@@ -89,8 +81,7 @@ async def streaming(stack, patches):
 
 async def sampling_options(stack, patches):
     found = []
-    paths = ["miles.rollout.sglang_rollout.generate", "miles.rollout.generate_hub.single_turn.generate"]
-    for path in [None, STREAMING] if IS_SLIME else paths:
+    for path in None, STREAMING:
         for options in dict(rollout_top_p=0.9, rollout_top_k=20), dict(use_rollout_routing_replay=True):
             found.append(await episode(stack, stack.args(custom_generate_function_path=path, **options), [RIGHT]))
         assert found[-1].rollout_routed_experts is not None
@@ -151,28 +142,20 @@ async def retool(stack, patches):
         stack.script.calls.append(arguments["code"])
         return "42"
 
-    example(patches, "retool", "retool_v2")
+    example(patches, "retool")
     patches.setattr(importlib.import_module("tool_sandbox").tool_registry, "execute_tool", execute_tool)
     options = dict(
         custom_generate_function_path="generate_with_retool.generate", custom_rm_path="generate_with_retool.reward_func"
     )
-    if not IS_SLIME:
-        options = dict(
-            custom_generate_function_path="miles.rollout.generate_hub.multi_turn.generate",
-            custom_rm_path="tool_sandbox.reward_func",
-            generate_tool_specs_path="tool_sandbox.tool_specs",
-            generate_execute_tool_function_path="tool_sandbox.execute_tool",
-            generate_tool_call_parser="qwen25",
-            generate_max_turns=4,
-        )
     return outcomes(
         await episode(stack, stack.args(**options), [call("code_interpreter", code="6*7"), f"Answer: {RIGHT}"])
     )
 
 
 async def multi_agent(stack, patches):
-    package = "examples.multi_agent" if IS_SLIME else "examples.experimental.multi_agent"
-    args = stack.args(custom_generate_function_path=f"{package}.rollout_with_multi_agents.generate_with_multi_agents")
+    args = stack.args(
+        custom_generate_function_path="examples.multi_agent.rollout_with_multi_agents.generate_with_multi_agents"
+    )
     return outcomes(await episode(stack, args, [f"a</think>Judgment: 1 {RIGHT}"]))
 
 
@@ -211,15 +194,15 @@ async def tau_bench(stack, patches):
 
 
 async def geo3k_multi_turn(stack, patches):
-    package = "examples.geo3k_vlm_multi_turn" if IS_SLIME else "examples.geo3k_vlm.multi_turn"
-    if IS_SLIME:  # On any server, its second turn raises ValueError, because it passes logprobs for the tool's tokens.
-        own = importlib.import_module(f"{package}.rollout")
-        append = own._append_to_sample
+    package = "examples.geo3k_vlm_multi_turn"
+    own = importlib.import_module(f"{package}.rollout")
+    append = own._append_to_sample
 
-        def without_tool_logprobs(*given, **named):
-            return append(*given[:3], given[3] if named["loss_mask_val"] else None, **named)
+    def without_tool_logprobs(*given, **named):
+        """On any server, the second turn raises ValueError, because it passes logprobs for the tool's tokens."""
+        return append(*given[:3], given[3] if named["loss_mask_val"] else None, **named)
 
-        patches.setattr(own, "_append_to_sample", without_tool_logprobs)
+    patches.setattr(own, "_append_to_sample", without_tool_logprobs)
     options = dict(max_turns=3, rollout_interaction_env_path=f"{package}.env_geo3k", apply_chat_template=True)
     args = stack.args("vlm", custom_generate_function_path=f"{package}.rollout.generate", **options)
     turns = [call("calc_score", answer="41"), RIGHT]
@@ -247,23 +230,12 @@ async def strands(stack, patches):
 
 async def distillation(stack, patches):
     """The teacher is the student, so its logprobs are the rollout's."""
-    own, found = module("rollout.on_policy_distillation"), []
-    common = dict(custom_rm_path=f"{own.__name__}.reward_func", rm_url=f"{stack.server}/generate", use_opd=True)
-    variants = [{}]
-    if not IS_SLIME:
-        common["custom_generate_function_path"] = "miles.rollout.sglang_rollout.generate"
-        variants += [dict(opd_log_prob_top_k=4, opd_top_k_strategy=one) for one in sorted(own.TOP_K_STRATEGIES)]
-        variants += [dict(opd_log_prob_top_k=4, opd_topk_per_position=True)]
-    for options in variants:
-        args = stack.args(rollout_max_response_len=8, **common, **options)
-        own.post_process_rewards(args, [sample := await episode(stack, args, ["a" * 9])])
-        gaps = (
-            sample.opd_reverse_kl
-            if options
-            else sample.teacher_log_probs - sample.teacher_log_probs.new_tensor(sample.rollout_log_probs)
-        )
-        found.append((outcomes(sample)[0][0], round(float(max(map(abs, gaps))), 3)))
-    return found
+    own = module("rollout.on_policy_distillation")
+    teacher = dict(custom_rm_path=f"{own.__name__}.reward_func", rm_url=f"{stack.server}/generate", use_opd=True)
+    args = stack.args(rollout_max_response_len=8, **teacher)
+    own.post_process_rewards(args, [sample := await episode(stack, args, ["a" * 9])])
+    gaps = sample.teacher_log_probs - sample.teacher_log_probs.new_tensor(sample.rollout_log_probs)
+    return [(outcomes(sample)[0][0], round(float(gaps.abs().max()), 3))]
 
 
 async def agent_adapters(stack, patches):
@@ -346,144 +318,3 @@ async def fully_async(stack, patches):
     found = await asyncio.to_thread(own.generate_rollout_fully_async, args, 0, buffer)
     await asyncio.to_thread(buffer.consumers["fully_async"].close)
     return outcomes(getattr(found, "samples", found))
-
-
-async def prefill_logprobs(stack, patches):
-    args = stack.args(recompute_logprobs_via_prefill=True)
-    samples = [await episode(stack, args, [RIGHT]) for _ in range(2)]
-    before = [list(sample.rollout_log_probs) for sample in samples]
-    recompute = module("rollout.generate_utils.prefill_logprobs").recompute_samples_rollout_logprobs_via_prefill
-    await recompute(
-        args, samples, url=f"{stack.url}/generate", sampling_params=rollout.GenerateState(args).sampling_params
-    )
-    pairs = [
-        pair for old, new in zip(before, samples, strict=True) for pair in zip(old, new.rollout_log_probs, strict=True)
-    ]
-    assert max(abs(old - new) for old, new in pairs) < 1e-4
-    return outcomes(samples)
-
-
-async def random_async(stack, patches):
-    example(patches, "", "infra_features/random_async")
-    own = importlib.import_module("random_async_rollout")
-    sizes = dict(VOCAB_SIZE=256, PROMPT_TOKEN_RANGE=(20, 30), MAX_TOKENS_RANGE=(5, 9), MAX_CONTEXT_TOKENS=120)
-    for name, size in sizes.items():
-        patches.setattr(own, name, size)
-    sample = await own._generate_one_random_sample(stack.args(use_rollout_routing_replay=True), Sample(index=0))
-    assert len(stack.script.bodies) > 1 and sample.rollout_routed_experts is not None
-    return [status for status, _ in outcomes(sample)]  # Its reward is random.
-
-
-async def verifiers_transport(stack, patches):
-    example(patches, "verifiers")
-    transport = importlib.import_module("verifiers_rollout").MilesSGLangTransport(stack.args())
-    stack.script.turns, sampling = ["42"], dict(max_tokens=9, temperature=1.0, seed=1, logprobs=1, stop_token_ids=[262])
-    body = dict(token_ids=[1, 2], sampling_params=sampling, priority=1, cache_salt="1")
-    return [(await transport.post("http://127.0.0.1/", body=body)).json()["choices"][0]["finish_reason"]]
-
-
-CALLS = []
-
-
-async def tool_agent(base_url, prompt, request_kwargs, **_):
-    import openai
-
-    messages = [{"role": "user", "content": prompt}]
-    async with openai.AsyncOpenAI(base_url=f"{base_url}/v1", api_key="none", max_retries=0) as client:
-        while messages[-1]["role"] != "assistant":
-            options = dict(model="m", messages=messages, tools=[LIST_TOOL], extra_body=request_kwargs)
-            message = (await client.chat.completions.create(**options)).choices[0].message
-            messages.append(message.model_dump(exclude_none=True))
-            for one in message.tool_calls or []:
-                CALLS.append(one.function.name)
-                messages.append({"role": "tool", "tool_call_id": one.id, "content": "a"})
-
-
-def session_args(stack, patches, agent=f"{__name__}.tool_agent", **options):
-    """Start a session server in front of the stack's router, and return the options of a run with it."""
-    from trainer_hooks.frameworks.miles_0_1.sessions import RetryingSessionServer
-
-    own = dict(use_session_server=True, custom_agent_function_path=agent, session_server_ip="127.0.0.1")
-    own["custom_generate_function_path"] = "miles.rollout.generate_hub.agentic_tool_call.generate"
-    template, variables = module("utils.chat_template_utils").resolve_fixed_chat_template("qwen3")
-    own |= dict(tito_model="qwen3", chat_template_path=template, apply_chat_template_kwargs=variables)
-    args = stack.args(**own | options)
-    args.session_server_port = stack.serve(RetryingSessionServer(args, stack.url).app)
-    args.session_server_ports = [args.session_server_port]
-    patches.setattr(sys.modules[__name__], "CALLS", stack.script.calls)
-    stack.script.reasons = True
-    return args
-
-
-async def session_server(stack, patches, **options):
-    return outcomes(await episode(stack, session_args(stack, patches, **options), [call("ls"), RIGHT], "List."))
-
-
-async def session_server_v2(stack, patches):
-    return await session_server(stack, patches, use_session_server="v2")
-
-
-async def session_replay(stack, patches):
-    return await session_server(stack, patches, use_rollout_routing_replay=True, pause_generation_mode="in_place")
-
-
-async def session_abort(stack, patches):
-    args = session_args(stack, patches, rollout_max_response_len=3000)
-    task = asyncio.create_task(episode(stack, args, [call("ls"), "a" * 2500], "List."))
-    await generating(stack, requests=2)
-    abort_all(stack)
-    return outcomes(await task)
-
-
-async def openenv(stack, patches):
-    """Eight episodes of three turns at once."""
-
-    class Env(contextlib.nullcontext):
-        def __init__(self, **_):
-            self.enter_result = self
-
-        async def reset(self, *given, **named):
-            return SimpleNamespace(instruction="Go.", output="a", reward=1.0, info={"harness": "tests/test.sh"})
-
-        async def step(self, action):
-            stack.script.calls += ["ls"] * ("ls" in getattr(action, "command", "").split())
-            return await self.reset()
-
-    stand_in(patches, "tbench2_env", Tbench2Action=SimpleNamespace, Tbench2Env=Env)
-    example(patches, "openenv")
-    args = session_args(stack, patches, "openenv_agent_function.run", custom_rm_path="openenv_generate.reward_func")
-    turns = [lambda body: "```bash\nls\n```" if len(body["messages"]) < 5 else "TASK_COMPLETE"]
-    return outcomes(await asyncio.gather(*(episode(stack, args, turns, "List.") for _ in range(8))))
-
-
-async def external_eval(stack, patches):
-    patches.setenv("MILES_EXTERNAL_EVAL_URL", stack.server)
-    own = importlib.import_module("examples.infra_features.fully_async.external_eval_fn")
-    evaluation, found = own.ExternalSglangEvalFn(SimpleNamespace(args=stack.args())), []
-    for version in "9", "4":  # The second is a new run's.
-        await evaluation._pin(str(stack.directory / "vlm"), version)
-        found.append(httpx.get(f"{stack.server}/get_weight_version").json()["weight_version"])
-    return found
-
-
-async def hud_client(stack, patches):
-    """HUD's client and stitching, with a screenshot after a tool's result. Return the share of trained tokens."""
-    client = importlib.import_module("examples.experimental.hud.sglang_compat").sglang_client(f"{stack.url}/v1")
-    picture().save(file := io.BytesIO(), "PNG")
-    shot = {
-        "type": "image_url",
-        "image_url": {"url": f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"},
-    }
-    stack.script.turns, messages, turns = [call("ls"), "Done."], [{"role": "user", "content": "Play."}], []
-    for _ in range(2):
-        options = dict(model="m", messages=messages, tools=[LIST_TOOL], max_tokens=99, logprobs=True)
-        choice = (await client.chat.completions.create(**options, extra_body={"return_token_ids": True})).choices[0]
-        ids = dict(prompt_token_ids=choice.prompt_token_ids, output_token_ids=choice.token_ids)
-        turns.append(SimpleNamespace(**ids, output_logprobs=[one.logprob for one in choice.logprobs.content]))
-        messages.append(choice.message.model_dump(exclude_none=True))
-        for one in choice.message.tool_calls or []:
-            stack.script.calls.append(one.function.name)
-            messages.append({"role": "tool", "tool_call_id": one.id, "content": "a"})
-        messages.append({"role": "user", "content": [shot]})
-    _, mask, *_ = importlib.import_module("examples.experimental.hud.rollout")._stitch(turns)
-    return [sum(mask) / sum(len(turn.output_logprobs) for turn in turns)]

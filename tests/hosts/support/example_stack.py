@@ -1,6 +1,6 @@
-"""A real server behind the real routers, on which the frameworks' example functions run.
+"""A real server behind the real router, on which slime's example functions run.
 
-The routers' two workers are taps in front of that server. A tap adds a `regex` to each generation, so that the random model
+The router's two workers are taps in front of that server. A tap adds a `regex` to each generation, so that the random model
 writes scripted turns. It dies as a killed server does: its connections are reset, and its port refuses new ones.
 """
 
@@ -20,14 +20,12 @@ from unittest import mock
 import aiohttp
 import httpx
 import transformers
-import uvicorn
 from aiohttp import web
 from dist_utils import find_free_port
 from framework_modules import framework_module
 from framework_runs import PYTHON
 
 from megatron_rollout.types import FIELDS_PROBE
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.router import HttpRouter, extend_retries
 
@@ -54,7 +52,7 @@ class Script:
     def __init__(self, death=None, at=1):
         self.turns, self.calls, self.bodies = [], [], []
         self.death, self.at, self.delivered = death, at, 0
-        self.experts = self.reasons = False
+        self.experts = False
 
     def applied_to(self, body, is_chat):
         self.bodies.append(body)
@@ -63,9 +61,7 @@ class Script:
         if self.turns and params.get("max_new_tokens") != 0:
             text = self.turns[0](body) if callable(self.turns[0]) else self.turns[0]
             params["regex"] = re.sub(r"([\\.^$*+?{}\[\]|()])", r"\\\1", text).replace("\n", r"\n")
-        if is_chat and self.reasons:  # The bias for "<" and "h" starts a thought, and the budget ends it.
-            body |= dict(logit_bias={27: 50, 71: 100}, thinking_token_budget=3)
-        elif is_chat:
+        if is_chat:
             body["separate_reasoning"] = False
         return body if self.experts else body | {"return_routed_experts": False}
 
@@ -130,14 +126,14 @@ class Tap:
 
 
 class Stack:
-    """The server, its taps and the routers. `port` is the router through which the examples go."""
+    """The server, its taps and the router, which listens on `port`."""
 
     def __init__(self, directory, exits):
         self.directory, self.exits, self.script = directory, exits, Script()
         server = self._start(PYTHON, Path(__file__).with_name("example_server.py"), directory)
         parser = argparse.ArgumentParser()
         with mock.patch.object(sys, "argv", ["train.py", "--rollout-batch-size", "2"]):
-            getattr(framework_module("utils.arguments"), f"get_{FRAMEWORK}_extra_args_provider")()(parser)
+            framework_module("utils.arguments").get_slime_extra_args_provider()(parser)
             self.defaults = vars(add_launcher_arguments(parser).parse_args())
         self.server = server.stdout.readline().strip()
         assert self.server, "the server did not start"
@@ -145,8 +141,7 @@ class Stack:
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         exits.callback(self.loop.call_soon_threadsafe, self.loop.stop)
-        self.taps, self.ports, self.removal = [Tap(self), Tap(self)], {"sglang": find_free_port()}, None
-        self.port = self.ports["sglang"]
+        self.taps, self.port, self.removal = [Tap(self), Tap(self)], find_free_port(), None
         self._start_sglang_router()
 
     def _start(self, *command):
@@ -168,52 +163,29 @@ class Stack:
         roles = {tap.url: "regular" for tap in self.taps}
         self.control = HttpRouter(self.args(), f"http://127.0.0.1:{self.port}", None, roles, lambda work: work())
 
-    def serve(self, app):
-        """Run one of Miles' apps in a thread, and return its port."""
-        server = uvicorn.Server(
-            uvicorn.Config(app, host="127.0.0.1", port=(port := find_free_port()), log_level="critical")
-        )
-        threading.Thread(target=server.run, daemon=True).start()
-        self.exits.callback(setattr, server, "should_exit", True)
-        wait_for(lambda: server.started)
-        return port
-
-    def begin(self, router, script):
-        """Bring both workers back, and send the next requests through this router."""
+    def begin(self, script):
+        """Bring both workers back, and let the model write `script`."""
         if self.removal:
             self.removal.join()
         for tap in self.taps:
             if not tap.alive:
                 asyncio.run_coroutine_threadsafe(tap.start(), self.loop).result(60)
         self.script, urls = script, {tap.url for tap in self.taps}
-        if router == "miles":
-            from trainer_hooks.frameworks.miles_0_1.router import RetryingRouter
-
-            self.ports["miles"] = self.serve(RetryingRouter(self.args()).app)
-            for tap in self.taps:
-                httpx.post(
-                    f"http://127.0.0.1:{self.ports['miles']}/add_worker", params={"url": tap.url}
-                ).raise_for_status()
-        else:
-            wait_for(lambda: self._listed([]) is not None)
-            self._listed(urls - self._listed([]))
-            wait_for(lambda: self._listed([]) == urls)
-        self.port = self.ports[router]
+        wait_for(lambda: self._listed([]) is not None)
+        self._listed(urls - self._listed([]))
+        wait_for(lambda: self._listed([]) == urls)
 
     def _listed(self, add):
         with contextlib.suppress(httpx.TransportError):
             return self.control.change(sorted(add), [])
 
     def on_death(self, url):
-        """Nobody tells Miles' router, as in a run without trainer cells."""
-
         def remove():
             self.control.change([], [url])
             wait_for(lambda: url not in self._listed([]))
 
-        if self.port == self.ports["sglang"]:
-            self.removal = threading.Timer(NOTICED_S, remove)
-            self.removal.start()
+        self.removal = threading.Timer(NOTICED_S, remove)
+        self.removal.start()
 
     @property
     def url(self):

@@ -20,7 +20,7 @@ from framework_runs import LIMIT_S, PYTHON, forks, wait_until
 from torch.distributed import checkpoint
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, options
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
@@ -43,7 +43,7 @@ async def reward(args, sample, **_):
     with contextlib.suppress(*[ConnectionError] * (FRAMEWORK == "miles")):
         await asyncio.to_thread(_obey_files, args, sample.index // (PROMPTS * ANSWERS))
         return float(sample.index % 2)
-    return "none" if IS_MILES_0_2 else None  # That release drops a group with None too.
+    return "none"  # Miles drops a group with None too.
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):

@@ -8,7 +8,6 @@ from cells import Engine, Manager
 from framework_modules import framework_module
 from worlds import TrainActor
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.servers.control import entry_of
 from trainer_hooks.frameworks.servers.states import ServerEvent
 
@@ -64,8 +63,7 @@ class BroadcastingActor(TrainActor):
     """
 
     def init(self, *args, **kwargs):
-        name = "backends.megatron_utils.update_weight.update_weight_from_distributed"
-        module = framework_module(name if FRAMEWORK == "slime" else f"{name}.broadcast")
+        module = framework_module("backends.megatron_utils.update_weight.update_weight_from_distributed")
         create = module.init_process_group
         ray._private.services.get_node_ip_address = lambda: "127.0.0.1"
         module.init_process_group = lambda group_name, **_: create(

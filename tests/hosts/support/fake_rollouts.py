@@ -159,7 +159,6 @@ def parsed(job, more, script="train.py"):
         --num-rollout 6 --rollout-shuffle --rollout-stop </é> --rollout-skip-special-tokens --save {job}/unused
         --save-interval 1 --sglang-router-ip 127.0.0.1 --sglang-router-port 3 {more}"""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setenv("MILES_USE_LEGACY_ROLLOUT_V1", "1")  # Without it, v0.1.0 has a tokenizer of its own.
         patched.setattr(sys, "argv", [script, *options(job, *live_options(job), *given.split(), generates=True)])
         patched.setattr(parser, "parse_args", parser.parse_args)
         patched.setattr(inspect, "getsource", _source)  # Megatron reads its help texts from its source.

@@ -20,7 +20,7 @@ import torch
 
 from tests.chaos.random_trials import _SERVER_MODULES
 from tests.chaos.testbed.fork_servers import ForkServers, fork_servers
-from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES_0_2, on_gpu
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES, on_gpu
 
 LIMIT_S = 900.0
 #: The interpreter of the rollout servers, and a wrapper of it that saves their ranks' imports.
@@ -36,9 +36,9 @@ _LIBRARIES = [
     "megatron.training",
     "sglang.srt.layers.quantization.fp8_utils",
     *["megatron.bridge.training.config"] * bool(importlib.util.find_spec("megatron.bridge")),
-    # Each of this release's six kinds of workers would take seconds to import these.
-    *["miles.ray.placement_group", "miles.ray.train.group", "miles.backends.megatron_utils.actor"] * IS_MILES_0_2,
 ]
+if IS_MILES:  # Each of its six kinds of workers would take seconds to import these.
+    _LIBRARIES += ["miles.ray.placement_group", "miles.ray.train.group", "miles.backends.megatron_utils.actor"]
 _AT_EXIT = contextlib.ExitStack()
 atexit.register(_AT_EXIT.close)
 
@@ -118,8 +118,7 @@ def breakable(directory: Path) -> Path:
 def break_in_update(run: subprocess.Popen[str], log: Path, deadline: float) -> None:
     """Kill a server during the next weight update, and wait until the update reports it."""
     (log.parent / "fault").write_text("refit SIGKILL\n")
-    report = {"slime": "Sending the weights failed", "miles": "died while the servers got weights"}[FRAMEWORK]
-    wait_until(lambda: report in log.read_text(), run, log, deadline)
+    wait_until(lambda: "Sending the weights failed" in log.read_text(), run, log, deadline)
 
 
 def wait_until(there: Callable[[], bool], run: subprocess.Popen[str], log: Path, deadline: float) -> None:

@@ -14,19 +14,19 @@ import psutil
 import safetensors.torch
 import torch
 
-from tests.chaos.testbed.no_gpu import IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import IS_MILES
 
 GATES = f"--custom-megatron-init-path {__name__}.install"
 
 
 def _folder(args):
-    """Miles v0.2.1 gives a train actor no --prompt-data, so the folder is derived from --save."""
+    """Miles gives a train actor no --prompt-data, so the folder is derived from --save."""
     return Path(args.save).parents[1]
 
 
 def install(args):
     """The gates are `start`, `save-N` before a checkpoint's last file, and `export` after an export's first shard."""
-    assert not IS_MILES_0_2 or threading.current_thread() is threading.main_thread(), "the actor is threaded"
+    assert not IS_MILES or threading.current_thread() is threading.main_thread(), "the actor is threaded"
     folder = _folder(args)
 
     def wait_at(name):

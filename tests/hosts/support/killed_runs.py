@@ -105,12 +105,10 @@ class KilledRun:
         own = f"""--num-trainer-cells 1 --debug-train-only --output-dir {directory} --save {directory}/actor
             --prompt-data {job}/prompts.jsonl --input-key prompt --rollout-function-path {__name__}.generate_rollout
             --custom-megatron-init-path {__name__}.slow_down_writes --max-run-restarts 20 --restart-gpu-wait 600"""
-        if "critic" in roles and FRAMEWORK == "slime":
+        if "critic" in roles:
             critic = {"load": f"{job}/iter_0000000", "save": f"{directory}/critic"}
             (directory / "roles.yaml").write_text(json.dumps({"megatron": [{"role": "critic", "overrides": critic}]}))
             own += f" --advantage-estimator ppo --megatron-config-path {directory}/roles.yaml"
-        elif "critic" in roles:
-            own += f" --advantage-estimator ppo --critic-lr 2e-3 --critic-save {directory}/critic"
         script = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).with_name("train.py")
         self._command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", script]
         self._command += options(job, *own.split(), *more, generates=True)

@@ -28,7 +28,7 @@ OPTIONS += ["--distributed-backend", "nccl"]
 def changed(job, directory, isolated):
     """Return the tensors that differ after the load, or why it was refused."""
     directory.mkdir()
-    at_save = save_while_training(job, directory, None, *OPTIONS, isolated=isolated)
+    at_save = save_while_training(job, directory, *OPTIONS, shares=False, isolated=isolated)
     try:
         return differing(at_save, reloaded(job, directory, *OPTIONS))
     except CheckpointDamaged as error:

@@ -1,11 +1,13 @@
 """Count what `--run-dir DIR --dry-run` plans for the example scripts of an RL framework, through the stubs of scripts.py.
 
-DIR/bin/python tests/hosts/support/script_plans.py CHECKOUT [NAME ...]      (DIR is an environment from make_env.sh)
+DIR/bin/python tests/hosts/support/script_plans.py CHECKOUT [NAME ...] [--num-trainer-cells N]
 
-With names, it counts only the scripts whose path contains one.
+DIR is an environment from make_env.sh. With names, it counts only the scripts whose path contains one.
 """
 
+import argparse
 import contextlib
+import functools
 import io
 import re
 import sys
@@ -43,7 +45,7 @@ class ScriptPlan:
         return self.rows.get("Trains", "nothing") != "nothing"
 
 
-def plan_of(path, words, checkout):
+def plan_of(path, words, checkout, cells=None):
     """Return a script's plan. This modifies the process, so call it through `scripts.alone`."""
     plan = ScriptPlan(str(path.relative_to(checkout)))
     with tempfile.TemporaryDirectory() as directory, contextlib.redirect_stdout(io.StringIO()) as printed:
@@ -51,14 +53,15 @@ def plan_of(path, words, checkout):
         try:
             options, model = scripts.read_script(path, words, checkout, Path(directory))
             alone = Path(directory, "alone")
-            scripts.parse(options, model, Path(directory), f"--run-dir {run} --dry-run")
+            more = f"--num-trainer-cells {cells}" if cells else ""
+            scripts.parse(options, model, Path(directory), f"--run-dir {run} --dry-run {more}")
         except ConfigError as error:
             plan.refusal = str(error)
         except (Exception, SystemExit) as error:  # Scripts and the framework's parser may raise anything.
             _, has_plan, text = printed.getvalue().partition("The plan of this launch")
             if has_plan and isinstance(error, SystemExit) and error.code == 0:
                 lines = text.replace(str(run), "DIR").splitlines()
-                assert len(lines) <= 15 and not run.exists() and not ray.is_initialized()
+                assert len(lines) <= 16 and not run.exists() and not ray.is_initialized()
                 plan.rows = {title.strip(): rest.strip() for title, _, rest in (x.partition(":") for x in lines[1:])}
                 return plan
             plan.error = f"{type(error).__name__}: {error}"
@@ -75,7 +78,13 @@ def _kind(text):
 
 
 if __name__ == "__main__":
-    plans = list(scripts.examples(Path(sys.argv[1]).resolve(), plan_of, sys.argv[2:]))
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("checkout", type=Path)
+    parser.add_argument("names", nargs="*")
+    parser.add_argument("--num-trainer-cells", type=int)
+    given = parser.parse_args()
+    plan_with_cells = functools.partial(plan_of, cells=given.num_trainer_cells)
+    plans = list(scripts.examples(given.checkout.resolve(), plan_with_cells, given.names))
     print(f"{sum(bool(plan.rows) for plan in plans)} of {len(plans)} scripts get a plan.")
     for title in ("Saves", "Recovery saves", "Lean steps", "Low-memory logprobs"):
         for text, count in Counter(_kind(plan.rows[title]) for plan in plans if title in plan.rows).most_common():

@@ -32,7 +32,7 @@ def command_of(start):
 
 
 def start_first_worker(config):
-    """Build the command as the worker manager of Miles v0.2.1 does."""
+    """Build the command as Miles' worker manager does."""
     specs = framework_module("ray.specs.entrypoint").compute_specs(config)
     spec = next(spec for spec in specs if hasattr(spec, "server_command"))
     scaling = framework_module("utils.args.configs.scaling").ScalingConfig.slice_from(config)

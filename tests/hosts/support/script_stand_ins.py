@@ -1,4 +1,4 @@
-"""Stand-ins for what the scripts of Miles v0.2.1 need from its image, as far as the checks of their options use it.
+"""Stand-ins for what the scripts of Miles need from its image, as far as the checks of their options use it.
 
 They replace only other projects' packages and flags. Miles' validation and the launcher's run as they are. An absent
 package has every name, so a script that is accepted here may still import something that the image lacks.

@@ -20,14 +20,10 @@ from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}
-#: The scripts, or their folders, whose rollout and reward functions `tests/hosts/test_examples.py` runs.
-RUN = {
-    "slime": """coding_agent_rl/ fully_async/ geo3k_vlm_multi_turn/ multi_agent/ on_policy_distillation/run-qwen3-8B-opd.sh
-        retool/retool_qwen3_4b_rl.sh search-r1/ strands_sglang/ tau-bench/""",
-    "Miles": """experimental/multi_agent/ experimental/openenv/ experimental/search-r1/ experimental/tau-bench/
-        experimental/verifiers/ geo3k_vlm/multi_turn/ on_policy_distillation/run-qwen3-8B-opd.sh retool_v2/""",
-}
-#: The scripts that Miles v0.2.1 itself rejects, each with the flag that is left out to check the rest.
+#: slime's scripts, or their folders, whose rollout and reward functions `tests/hosts/test_examples.py` runs.
+RUN = """coding_agent_rl/ fully_async/ geo3k_vlm_multi_turn/ multi_agent/ on_policy_distillation/run-qwen3-8B-opd.sh
+    retool/retool_qwen3_4b_rl.sh search-r1/ strands_sglang/ tau-bench/"""
+#: The scripts that Miles itself rejects, each with the flag that is left out to check the rest.
 MISTAKES = {
     "examples/infra_features/p2p_weight_transfer/run.py": "--sglang-load-format dummy",  # It is passed as one word.
     "examples/lora/run-kimi-k25-megatron-lora.sh": "--filter-zero-reward-samples",
@@ -115,7 +111,7 @@ def _spec_on(flags, total):
 
 
 def render(examples, framework, release, is_recorded=False):
-    """Return the page. `is_recorded` is for Miles v0.2.1, which omits the samples whose advantage is zero itself."""
+    """Return the page. `is_recorded` is for Miles, which omits the samples whose advantage is zero itself."""
     accepted = [one for one in examples if not one.problems and not one.failure]
     serving = [one.memory for one in accepted if one.memory]
     drafts = Counter(memory.drafts for memory in serving)
@@ -126,7 +122,7 @@ def render(examples, framework, release, is_recorded=False):
     )
     ran = f"""\
 `tests/hosts/test_examples.py` also runs the rollout and reward functions of these examples on a CPU server, with a scripted
-model and stubs of external services: {", ".join(f"`{path}`" for path in RUN[framework].split())}.
+model and stubs of external services: {", ".join(f"`{path}`" for path in RUN.split())}.
 Of `coding_agent_rl` and `verifiers`, only the clients of the server run."""
     skips = f"""**{sum(_skip_column(one) == "yes" for one in accepted)}** accept
 [`--skip-zero-advantages`](training_step.md#skip-those-samples-in-every-rollout),

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import gc
-import importlib
 import json
 import multiprocessing
 import os
@@ -41,7 +40,7 @@ from script_tables import MISTAKES, Example, estimate_memory, render  # noqa: E4
 from megatron_rollout.config.engine import EngineConfig  # noqa: E402
 from megatron_rollout.config.flags import ConfigError  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
-from tests.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
+from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES  # noqa: E402
 from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
 from trainer_hooks.frameworks.launcher.step_gate import refuse_unread_code, unread_code  # noqa: E402
@@ -49,11 +48,12 @@ from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa:
 from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems  # noqa: E402
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems  # noqa: E402
+from trainer_hooks.frameworks.settings import Settings  # noqa: E402
 
 LIMIT_S = 60
 ADAPTER = use_adapter(installed_adapter(FRAMEWORK))
-#: Miles v0.2.1 records the command that each of its scripts submits, so none of them has to run.
-RECORDED = Path("tests/snapshots/launch_scripts") if ADAPTER.release == "Miles v0.2.1" else None
+#: Miles records the command that each of its scripts submits, so none of them has to run.
+RECORDED = Path("tests/snapshots/launch_scripts") if IS_MILES else None
 #: These scripts run all the same. Two recordings name a file that is gone, and the third a mode that LoRA cannot use.
 RUN_ANEW = ("run-qwen3-4b-mis.sh", "run-qwen3-4b-fsdp-mis.sh", "disaggregated-multi-node.sh")
 #: In a recorded command, this and the name of a model stand for its options, which the shell would insert.
@@ -143,9 +143,7 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
         "WANDB_API_KEY": "key",
         "MILES_DATASET_TRANSFORM_ID": "1",
     }
-    if ADAPTER.release == "Miles v0.1.0":
-        framework_module("utils.external_utils.command_utils").exec_command_multi_node = lambda *_, **__: []
-    elif FRAMEWORK == "miles":
+    if IS_MILES:
         backend = framework_module("utils.external_utils.command_utils.ray_backend.backend")
         backend.exec_command_all_ray_nodes = lambda *_, **__: []
     exists, there = os.path.exists, (str(directory), str(checkout))
@@ -183,14 +181,14 @@ def parse(words: list[str], model: dict[str, Any], directory: Path, ours: str) -
     at = words.index("--hf-checkpoint") + 1
     sys.argv = ["train.py", *words[:at], str(directory / "model"), *words[at + 1 :], *ours.split()]
     install(ADAPTER)
-    return _parse_args()
+    return parse_args()
 
 
 def exact_problems(directory: str) -> list[str]:
     """Repeat the last `parse` with --true-on-policy, and return why the launcher or the servers reject that."""
     sys.argv = [*sys.argv, "--true-on-policy"]
     try:
-        args = _parse_args()
+        args = parse_args()
         if not args.debug_train_only:
             cache = str(getattr(args, "sglang_kv_cache_dtype", "auto"))
             EngineConfig.for_device("cuda", true_on_policy=True, kv_cache_dtype=cache if "fp8" in cache else None)
@@ -213,18 +211,16 @@ def most_cells(args: argparse.Namespace) -> int | list[str]:
 
     def problems(cells: int) -> list[str]:
         own = argparse.Namespace(**vars(args) | {"num_trainer_cells": cells})
-        found = trainer_cell_problems(own) + unread_problems(args, num_trainer_cells=cells)
-        if RECORDED and cells > 1 and not found:
-            return list(importlib.import_module("trainer_hooks.frameworks.miles_0_2.features").cell_problems(own))
-        if ADAPTER.release == "Miles v0.1.0" and not found:
-            return importlib.import_module("trainer_hooks.frameworks.miles_0_1.lora_options").cell_problems(own)
-        return found
+        if cells > 1:  # Ours then replace the framework's trainer, also one with cells of its own.
+            Settings(own).has_native_trainer = own.indep_dp = False
+        return trainer_cell_problems(own) + unread_problems(own)
 
     gpus = args.actor_num_nodes * args.actor_num_gpus_per_node
     return problems(1) or max(cells for cells in range(1, gpus + 1) if gpus % cells == 0 and not problems(cells))
 
 
-def _parse_args() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
+    """Parse `sys.argv` after the launcher's installation, and return all options in one namespace."""
     if RECORDED and "--dry-run" not in sys.argv:  # Its script gets a frozen configuration, without our options.
         ADAPTER.script_options = lambda args, parsed: argparse.Namespace(**vars(args), frozen=parsed.config)
     return framework_module("utils.arguments").parse_args(lambda parser: parser.set_defaults(**SGLANG) or parser)

@@ -15,14 +15,14 @@ import sglang_on_cpu
 
 from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.testbed.fork_servers import ForkServers, fork_servers
-from tests.chaos.testbed.no_gpu import IS_MILES_0_2
+from tests.chaos.testbed.no_gpu import IS_MILES
 
 START_S = 300.0
 #: SGLang's flags for a tiny model on a CPU, and the same for slime, Miles and `compare`.
 _FLAGS = """--device cpu --attention-backend torch_native --disable-overlap-schedule --dtype float32
     --max-total-tokens 4096 --mem-fraction-static 0.5 --sleep-on-idle"""
 OPTIONS = _FLAGS.replace("--", "--sglang-").split()
-if IS_MILES_0_2:  # Its release of SGLang takes no weights without this key.
+if IS_MILES:  # Its release of SGLang takes no weights without this key.
     OPTIONS += ["--sglang-admin-api-key", "key-of-the-tests"]
 #: What its fork server imports.
 MODULES = ["sglang.srt.entrypoints.http_server", "sglang.srt.managers.tp_worker", "sglang.srt.models.registry"]

@@ -1,7 +1,7 @@
 """Train while the writer of an asynchronous save is held, and load what it writes afterwards."""
 
 import time
-import weakref
+from types import SimpleNamespace
 
 import torch
 import worlds
@@ -13,28 +13,34 @@ from trainer_hooks.frameworks.checkpoints import directories
 ASYNC = "--save-interval", "1", "--async-save", "--use-persistent-ckpt-worker"
 
 
-def slow_writer(gate, shares, isolated=True):
-    """Return an actor class whose writer waits for the file `gate`, and `shares` the optimizer or the staging buffers.
+def _writer_class():
+    """Miles' Megatron takes it from nvidia-resiliency-ext, whose worker must be a fork to get the test's changes."""
+    if not worlds.IS_MILES:
+        from megatron.core.dist_checkpointing.strategies import filesystem_async
+
+        return filesystem_async.FileSystemWriterAsync
+    from nvidia_resiliency_ext.checkpointing.async_ckpt import core, filesystem_async
+
+    serve = core.PersistentAsyncCaller.async_process_target
+
+    def serve_without_a_gpu(*arguments, **options):
+        torch.cuda.device_count = lambda: 1
+        serve(*arguments, **options)
+
+    core.PersistentAsyncCaller.async_process_target = staticmethod(serve_without_a_gpu)
+    core.mp = SimpleNamespace(**vars(core.mp) | {"get_context": lambda _: torch.multiprocessing.get_context("fork")})
+    return filesystem_async.FileSystemWriterAsync
+
+
+def slow_writer(gate, shares=False, isolated=True):
+    """Return an actor class whose writer waits for the file `gate`, and `shares` the optimizer's moments.
 
     Unless it is `isolated`, the writer is Megatron's own.
     """
 
-    def reused_when_freed(tensor):
-        """Copy as torch's cache of pinned memory does, whose next user overwrites a buffer."""
-        staged = tensor.clone().share_memory_()
-        weakref.finalize(staged, staged.untyped_storage().fill_, 1)
-        return staged
-
-    def stage(buckets, non_blocking=True):
-        return [
-            (*names, (objects, [(item, reused_when_freed(tensor)) for item, tensor in tensors]))
-            for *names, (objects, tensors) in buckets
-        ]
-
     class Actor(worlds.TrainActor):
         def init(self, *arguments, **options):
             from megatron.core import dist_checkpointing, utils
-            from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSystemWriterAsync as Writer
             from megatron.core.optimizer import optimizer_config
             from megatron.training import checkpointing
 
@@ -43,23 +49,21 @@ def slow_writer(gate, shares, isolated=True):
                 checkpointing.schedule_async_save = checkpointing.schedule_async_save.__wrapped__
             if utils.get_te_version() is None:  # The offloaded optimizer checks its version, and does not use it.
                 optimizer_config.is_te_min_version = lambda version: True
-            write = Writer.write_preloaded_data
+            writer = _writer_class()
+            write = writer.write_preloaded_data
 
             def write_late(*arguments, **options):
                 while not gate.exists():
                     time.sleep(0.05)
                 return write(*arguments, **options)
 
-            Writer.write_preloaded_data = staticmethod(write_late)
-            if shares == "staging":
-                Writer.preload_tensors = staticmethod(stage)
+            writer.write_preloaded_data = staticmethod(write_late)
             return super().init(*arguments, **options)
 
         def save_model(self, *arguments, **options):
-            if shares == "optimizer":
-                for name, tensor in named_tensors(live_optimizer_state(self.optimizer)):
-                    if "exp_avg" in name:
-                        tensor.share_memory_()
+            for name, tensor in named_tensors(live_optimizer_state(self.optimizer)):
+                if shares and "exp_avg" in name:
+                    tensor.share_memory_()
             super().save_model(*arguments, **options)
 
         def optimizer_copy(self):
@@ -74,7 +78,7 @@ def train(group, rollout):
     group.async_train(rollout, rollout_data(group, rollout))
 
 
-def save_while_training(job, directory, shares, *more, isolated=True, **layout):
+def save_while_training(job, directory, *more, shares=True, isolated=True, **layout):
     """Return each rank's optimizer at the save of rollout 0, whose files are written after rollout 1."""
     actor = slow_writer(directory / "gate", shares, isolated)
     options = "--save", str(directory / "saved"), *ASYNC, *more
@@ -92,7 +96,7 @@ def save_while_training(job, directory, shares, *more, isolated=True, **layout):
 
 
 def reloaded(job, directory, *more, output="second", **layout):
-    actor = slow_writer(directory / "gate", None)
+    actor = slow_writer(directory / "gate")
     options = "--load", str(directory / "saved"), *more
     with cells_of(job, directory / output, *options, **{"cells": 1} | layout, actor=actor) as (group,):
         return group._one("optimizer_copy")
