@@ -55,10 +55,13 @@ def lora_options(job: Path, *more: str, **named: object) -> list[str]:
 
 def saved_adapter(saves: Path, rollout: int) -> dict[str, torch.Tensor]:
     """Return the adapter's master weights after a rollout, by their Hugging Face names. Miles rounds its file for PEFT."""
-    reader = checkpoint.FileSystemReader(saves / f"iter_{rollout:07d}/adapter/adapter_state")
+    folder = saves / f"iter_{rollout:07d}/adapter"
+    reader = checkpoint.FileSystemReader(folder / "adapter_state")
     entries = reader.read_metadata().state_dict_metadata.items()
     weights = {name: torch.empty(entry.size) for name, entry in entries if name.endswith(".weight")}
     checkpoint.load(weights, storage_reader=reader, no_dist=True)
+    for first, *others in json.loads((folder / "adapter_parametrization.json").read_text())["shared_lora_a_groups"]:
+        weights |= {f"{module}.lora_A.weight": weights[f"{first}.lora_A.weight"] for module in others}
     return weights
 
 

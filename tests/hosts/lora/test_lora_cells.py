@@ -116,10 +116,11 @@ class StoringActor(TrainActor):
     def store_state(self, file):
         """Store this rank's state, with the structure that `stored_state` returns."""
         named = ((name.replace("module.", ""), weight) for name, weight in self.model[0].named_parameters())
-        (group,) = self.optimizer.param_groups
+        (inner,) = (part.optimizer for part in self.optimizer.chained_optimizers)
+        (group,) = inner.param_groups
         state = {name: group[name] for name in ("step", "lr")} | dict(samples=self.opt_param_scheduler.num_steps)
         state["model"] = {name: weight.detach() for name, weight in named if weight.requires_grad}
-        torch.save(state | dict(moments=[dict(self.optimizer.state[shard]) for shard in group["params"]]), file)
+        torch.save(state | dict(moments=[dict(inner.state[shard]) for shard in group["params"]]), file)
 
 
 def stored_state(file: Path):
