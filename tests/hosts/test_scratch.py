@@ -26,13 +26,14 @@ IN_NAME = re.compile(r"(^|_)(paths?|dir|folder|save|load|dump|config|checkpoint|
 IN_HELP = re.compile(r"(?i)\b(paths?|dir|director(y|ies)|folders?|files?|filenames?|yaml)\b")
 #: Options that those patterns find, but that name no path. Some are JSON, a part of a URL, or a part of a file's name.
 NO_PATHS = """
-    cell_save_timeout cuda_graph_config debug_tensor_dump_inject extra_high_precision_layers_megatron fastapi_root_path
-    heterogeneous_layers_config_encoded_json hisparse_config kv_events_config memory_snapshot_path mm_process_config
-    model_config_parser model_loader_extra_config modelexpress_config num_trainer_cells recovery_save_interval
-    router_health_check_endpoint router_jwt_jwks_uri scratch_dir ssl_keyfile_password torchao_config use_session_server
-    uvicorn_access_log_exclude_prefixes load_publish_endpoint moe_megakernel_backend_config radix_eviction_policy_config
-    rollout_queue_run_id rollout_session_id triton_autotune_config_invariant config_snapshot_name engram_config
-    hi_engram_config save_engine_weights_format tinker_public_url
+    cell_save_timeout config_snapshot_name cuda_graph_config debug_tensor_dump_inject dynamo_config engram_config
+    extra_high_precision_layers_megatron fastapi_root_path heterogeneous_layers_config_encoded_json hi_engram_config
+    hisparse_config kv_events_config load_publish_endpoint memory_snapshot_path mm_process_config model_config_parser
+    model_loader_extra_config modelexpress_config moe_ascend_ops_config moe_megakernel_backend_config num_trainer_cells
+    radix_eviction_policy_config recovery_save_interval rollout_queue_run_id rollout_session_id
+    router_health_check_endpoint router_jwt_jwks_uri save_engine_weights_format scratch_dir ssl_keyfile_password
+    tinker_public_url torchao_config triton_autotune_config_invariant unified_cache_external_linker_config
+    use_session_server uvicorn_access_log_exclude_prefixes
 """
 #: Nothing reads the first, the second has become `output_dir` and `save`, and the others' trackers are turned off.
 UNUSED = ["file_storage_path", "run_dir", "mlflow_tracking_uri", "tb_project_name"]
