@@ -62,6 +62,8 @@ def saved_adapter(saves: Path, rollout: int) -> dict[str, torch.Tensor]:
     checkpoint.load(weights, storage_reader=reader, no_dist=True)
     for first, *others in json.loads((folder / "adapter_parametrization.json").read_text())["shared_lora_a_groups"]:
         weights |= {f"{module}.lora_A.weight": weights[f"{first}.lora_A.weight"] for module in others}
+    for name in [name for name in weights if ".experts." in name]:  # Miles stacks a layer's experts.
+        weights |= {name.replace(".experts.", f".experts.{i}."): matrix for i, matrix in enumerate(weights.pop(name))}
     return weights
 
 
