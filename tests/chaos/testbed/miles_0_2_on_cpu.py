@@ -8,6 +8,7 @@ from typing import Any
 import wrapt
 
 from megatron_rollout.patches import patch
+from megatron_rollout.patches.checked import Overlay
 from tests.chaos.testbed.no_gpu import on_gpu
 
 # The manual asks for this, because the image's torch has another NCCL backend than the servers'.
@@ -122,3 +123,12 @@ def _heal_cells_on_the_cpu(transfer: Any) -> None:
 def _list_no_packages(collector: Any) -> None:
     """The environment has no pip, so every process would spend seconds on the packages of another Python."""
     _stand_in(collector, "_collect_pip_info", lambda environment: collector._PipInfo(probed=False))
+
+
+@wrapt.when_imported("miles.backends.megatron_utils.update_weight.hf_weight_iterator_direct")
+def _gather_experts_on_the_cpu(iterator: Any) -> None:
+    """Miles names a CUDA device there, and does not ask its platform."""
+    import torch
+
+    if not on_gpu():
+        _stand_in(iterator, "torch", Overlay(torch, device=lambda *given: torch.device("cpu")))

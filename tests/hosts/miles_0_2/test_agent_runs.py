@@ -55,7 +55,7 @@ def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypa
     monkeypatch.setenv("SAVED_ROLLOUTS", str(saved))
     job = make_job(tmp_path / "job", characters="".join(sorted(ByteLevel.alphabet())), chat_template=TEMPLATE)
     use_bytes(job / "hf/tokenizer.json")
-    options = f"""--num-rollout 2 --num-trainer-cells 1 --rollout-python {PYTHON} --output-dir {output}
+    options = f"""--num-rollout 3 --num-trainer-cells 1 --rollout-python {PYTHON} --output-dir {output}
         --use-session-server --session-server-workers 1 --custom-agent-function-mode inline
         --custom-agent-function-path {__name__}.agent
         --custom-generate-function-path miles.rollout.generate_hub.agentic_tool_call.generate
@@ -68,6 +68,6 @@ def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypa
     events = read_events(output / "events.jsonl")
     assert audit(events).problems == []
     assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout"]
-    for rollout in range(2):
+    for rollout in range(3):
         samples = torch.load(saved / f"{rollout}.pt", weights_only=False)["samples"]
         assert [(sample["status"], sample["reward"]) for sample in samples] == [("completed", 1.0)] * 16

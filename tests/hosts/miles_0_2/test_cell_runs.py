@@ -47,9 +47,11 @@ def test_colocated_cells_outlast_deaths_between_two_steps_and_in_a_weight_update
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", [COLOCATED, f"{SERVERS} {QUICK}"], ids=["colocated", "separate"])
-def test_the_servers_have_the_trained_weights_after_each_cell_has_died_in_an_update(experiment, layout):
+def test_the_servers_have_the_trained_weights_after_each_cell_has_died_in_an_update(experiment, experts, layout):
+    """The model has experts, and the cells replay the servers' routing."""
     exports = "--save-interval 2 --save-engine-weights-interval 2" if layout == COLOCATED else ""  # Miles' own limit
-    run = experiment(layout, exports, "--custom-rm-path experiment.reward --on-cell-failure wait", gpus=2)
+    more = "--custom-rm-path experiment.reward --on-cell-failure wait --use-rollout-routing-replay --use-miles-router"
+    run = experiment(layout, exports, more, gpus=2, job=experts)
     run.launch(f"{TWO} {injected('refit:SIGKILL:trainer:0@1', 'refit:SIGKILL:trainer:1@3')}")
     assert deaths(run) == [("actor", 0), ("actor", 1)] and not endings(run)
     run.check_nothing_is_lost(ROLLOUTS - 1)

@@ -55,7 +55,8 @@ def save_first_state(args, rollout_id, step_id, model, optimizer, scheduler):
     (buffer,) = distributed.buffers
     places = buffer.param_index_map.items()
     states = {place[:2]: distributed._get_main_param_and_optimizer_states(each) for each, place in places}
-    by_name = {name.rpartition("module.")[2]: each.detach() for name, each in model[0].named_parameters()}
+    trained = [(name, each) for name, each in model[0].named_parameters() if each.requires_grad]
+    by_name = {name.rpartition("module.")[2]: each.detach() for name, each in trained}
     torch.save((by_name, states), file)
 
 
