@@ -155,14 +155,15 @@ class CellActor(MilesSaves, AdapterCell, _ConfiguredRank):
     def push(self, engines: Any, rollout_id: int | None, export_dir: str | None) -> object:
         """Send the weights to the servers in Miles' `UpdatableEngines`. After a failure, the next update reconnects."""
 
-        def send(original: Original, protocol: object, bucket: object) -> None:
-            """Report each bucket of weights as progress."""
+        def send(original: Original, *arguments: object) -> None:
+            """Report each bucket of weights as progress, and their end, which also the ranks that send nothing reach."""
             self.moved()
             fault_point("refit")
-            original(protocol, bucket)
+            original(*arguments)
 
         with self.phase(Phase.REFIT), contextlib.ExitStack() as patches:
-            wrapper_of(type(self.weight_updater.protocol), "send_bucket", until=patches)(send)
+            for name in ("send_bucket", "after_base_weights"):
+                wrapper_of(type(self.weight_updater.protocol), name, until=patches)(send)
             try:
                 return self.update_weights(engines, uuid4().hex, rollout_id, export_dir)
             except BaseException:

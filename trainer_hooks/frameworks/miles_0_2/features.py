@@ -7,6 +7,8 @@ import math
 from argparse import Namespace
 from collections.abc import Iterator
 
+from miles.utils.megatron_args_utils import compute_megatron_world_size_except_dp
+
 from trainer_hooks.frameworks.miles_0_2.rules import MILES_CELLS
 from trainer_hooks.frameworks.options.args import raise_if
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, rule_problems
@@ -37,7 +39,8 @@ def select_features(args: Namespace, has_our_cells: bool) -> None:
     if has_our_cells:
         components.pop("train", None)
     elif "train" in components and args.num_trainer_cells is not None and not args.debug_rollout_only:
-        args.num_trainer_cells = max(1, args.actor_num_nodes * args.actor_num_gpus_per_node // _replica_size(args))
+        gpus = args.actor_num_nodes * args.actor_num_gpus_per_node
+        args.num_trainer_cells = max(1, gpus // compute_megatron_world_size_except_dp(args))
         if args.num_trainer_cells > 1 and (problems := list(_problems_of_miles_cells(args))):
             raise_if([*problems, f"to train in our cells instead, add {CELLS} {args.num_trainer_cells}"], MILES_CELLS)
     if (args.num_trainer_cells is not None or "rollout" in components) and _can_replace_servers(args):
@@ -62,10 +65,6 @@ def _can_replace_servers(args: Namespace) -> bool:
     is_excluded = args.colocate or args.eval_num_gpus or args.rollout_routed_expert_format or args.api_server_port == 0
     broadcasts = args.train_backend == "megatron" and args.update_weight_transfer_mode in _PROTOCOLS
     return broadcasts and args.max_cell_restarts > 0 and not (has_no_servers or is_external or is_excluded)
-
-
-def _replica_size(args: Namespace) -> int:
-    return int(args.tensor_model_parallel_size * args.pipeline_model_parallel_size * args.context_parallel_size)
 
 
 def _problems_of_miles_cells(args: Namespace) -> Iterator[str]:
