@@ -60,17 +60,16 @@ def _parser_tables(title: str, parser: argparse.ArgumentParser, described: set[s
 
 def rejected_options() -> Iterator[str]:
     """Yield the lines of the lists of rules, with one item for the options that have the same remedy."""
-    from trainer_hooks.frameworks.adapter import adapter_of, release_folders
-    from trainer_hooks.frameworks.options.rules import RULES
+    from trainer_hooks.frameworks.adapter import frameworks, installed_adapter
+    from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, RULES
 
-    adapters = [adapter_of(*release) for release in reversed(release_folders())]
+    adapters = [installed_adapter(name) for name in reversed(frameworks())]
     for feature in dict.fromkeys(name for table in (RULES, *(one.rules for one in adapters)) for name in table):
         yield f"\n## With `{feature}`"
-        exempt = " and ".join(one.release for one in adapters if feature in one.native_features)
-        lists = {"all frameworks" + (exempt and f" but {exempt}"): RULES.get(feature, ())}
-        for one in adapters:  # The releases of a framework may share a list.
-            rules = one.rules.get(feature, ())
-            lists[" and ".join(other.release for other in adapters if other.rules.get(feature, ()) is rules)] = rules
+        exempt = " and ".join(one.release for one in adapters if feature == LOW_MEMORY and one.has_fused_logprobs)
+        scope = ", wherever our cells train" if feature == CELLS else exempt and f" but {exempt}"
+        lists = {f"all frameworks{scope}": RULES.get(feature, ())}
+        lists |= {one.release: one.rules.get(feature, ()) for one in adapters}
         for title, listed in lists.items():
             flags: dict[str, list[str]] = {}
             for rule in listed:
@@ -115,10 +114,10 @@ def inventory() -> dict[Path, list[str]]:
 
 def patches() -> Iterator[str]:
     """Yield the lines of the patch inventory."""
-    from trainer_hooks.frameworks.adapter import adapter_of, release_folders
+    from trainer_hooks.frameworks.adapter import frameworks, installed_adapter
 
     yield "\nEach adapter lists the framework's functions that it wraps, replaces or overrides in one table:\n"
-    for adapter in (adapter_of(*release) for release in reversed(release_folders())):
+    for adapter in map(installed_adapter, reversed(frameworks())):
         yield f"- [{adapter.release}](../../{adapter.targets.__module__.replace('.', '/')}.py)"
     yield "\nThese files have the other patches:\n"
     for path, targets in sorted(inventory().items()):

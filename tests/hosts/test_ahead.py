@@ -15,9 +15,9 @@ from framework_modules import framework_module
 
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
-from trainer_hooks.frameworks.server_protocols import flattened
+from trainer_hooks.frameworks.slime_0_4.early_position import with_early_position
+from trainer_hooks.frameworks.trainer_protocols import flattened
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 

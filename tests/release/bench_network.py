@@ -153,7 +153,9 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="Run the trials with such names")
     parser.add_argument("--host-root", help="slime's checkout (default: $SLIME_ROOT)")
     parser.add_argument("--host-python", help="slime's interpreter (default: $SLIME_PYTHON)")
-    parser.add_argument("--miles-root", default=os.environ.get("MILES_ROOT"), help="A checkout of Miles v0.1.0")
+    parser.add_argument(
+        "--miles-root", default=os.environ.get("MILES_ROOT"), help="Miles' checkout (default: $MILES_ROOT)"
+    )
     parser.add_argument("--miles-python", default=os.environ.get("MILES_PYTHON"))
     parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="Keep the runs' output here")
     parser.add_argument("--output", type=Path, default=network.ROOT / "benchmarks/results/network-cpu.json")

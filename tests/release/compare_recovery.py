@@ -13,9 +13,8 @@ The command fails if, in any schedule, this checkout:
 
 It lists those schedules, and counts the ended runs by their cause.
 
-A release runs in its own simulation if that draws the same schedules, and otherwise in this checkout's. Either way,
-this checkout's `user_runs.py` injects the faults and counts the rollouts. A timed hang waits for the same phase of its
-cell's work in every release.
+Each release runs in its own simulation. This checkout draws the schedules, and its `user_runs.py` injects the faults
+and counts the rollouts. A timed hang waits for the same phase of its cell's work in every release.
 """
 
 from __future__ import annotations
@@ -83,14 +82,8 @@ def checkout_of(source: str, scratch: Path) -> Path:
     return directory
 
 
-def support_for(checkout: Path) -> Path:
-    """Return the directory that holds the simulation in which a checkout runs."""
-    ours, theirs = (root / SUPPORT / "simulation/user_plans.py" for root in (ROOT, checkout))
-    return (checkout if theirs.exists() and theirs.read_bytes() == ours.read_bytes() else ROOT) / SUPPORT
-
-
 def digest_of(checkout: Path) -> str:
-    folders = *(checkout / package for package in PACKAGES), support_for(checkout)
+    folders = *(checkout / package for package in PACKAGES), checkout / SUPPORT
     files = [PLAYER, *(path for folder in folders for path in sorted(folder.rglob("*.py")))]
     return hashlib.blake2b(b"".join(path.read_bytes() for path in files), digest_size=8).hexdigest()
 
@@ -105,7 +98,7 @@ def results_of(checkout: Path, schedules: Sequence[str], cache: Path) -> list[Re
 
     known = read()
     if missing := [schedule for schedule in schedules if schedule not in known]:
-        paths = os.pathsep.join(map(str, (checkout, checkout / "plugins", support_for(checkout))))
+        paths = os.pathsep.join(map(str, (checkout, checkout / "plugins", checkout / SUPPORT)))
         with stored.open("a") as output:
             subprocess.run(
                 [sys.executable, "-P", PLAYER],

@@ -12,7 +12,7 @@ from megatron_rollout.model.checkpoint import HFReader
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.export.distributed_checkpoint import INDEX, DistributedCheckpoint
 from trainer_hooks.export.writing import Tensors, open_base, write_model
-from trainer_hooks.frameworks.adapter import Adapter, adapter_of, installed_adapter, release_folders, use_adapter
+from trainer_hooks.frameworks.adapter import Adapter, frameworks, installed_adapter, use_adapter
 from trainer_hooks.frameworks.checkpoints.same_model import config_settings
 from trainer_hooks.frameworks.settings import Settings
 
@@ -37,19 +37,14 @@ def export_model(checkpoint: Path, base_model: str | None, directory: Path) -> s
 
 
 def _adapter_for(checkpoint: Path, options: Namespace) -> Adapter:
-    """Return the installed adapter that matches a checkpoint, because releases lay out some models differently."""
-    for framework in dict.fromkeys(name for name, *_ in release_folders()):
-        if importlib.util.find_spec(framework) and _has_written(installed := installed_adapter(framework), options):
-            return installed
-    adapters = (adapter_of(*release) for release in release_folders())
-    releases = " or ".join(adapter.release for adapter in adapters if _has_written(adapter, options))
-    if not releases:
-        raise ValueError(f"no supported release of a framework has written {checkpoint}; use its own converter")
-    raise ValueError(f"converting {checkpoint} needs {releases}; run this command in the run's own environment")
-
-
-def _has_written(adapter: Adapter, options: Namespace) -> bool:
-    return any(mark in options for mark in adapter.saved_mark.split())
+    """Return the adapter of the framework that has written a checkpoint, because they lay out some models differently."""
+    for adapter in map(installed_adapter, frameworks()):
+        if any(mark in options for mark in adapter.saved_marks):
+            if importlib.util.find_spec(adapter.package):
+                return adapter
+            remedy = "run this command in the run's own environment"
+            raise ValueError(f"converting {checkpoint} needs {adapter.release}; {remedy}")
+    raise ValueError(f"no supported release of a framework has written {checkpoint}; use its own converter")
 
 
 def _explained(adapter: Adapter, converted: Tensors) -> Tensors:

@@ -152,6 +152,5 @@ class RayWithSpares:
 def use_engine_spares(module: str, args: Namespace) -> None:
     """Give warm spares to the Megatron servers that the framework's `module` starts, if the run restarts them."""
     options = view(args)
-    restarts = args.max_cell_restarts > 0 if args.num_trainer_cells else options.use_fault_tolerance
-    if restarts and not options.no_warm_spares and not options.rollout_external:
+    if args.max_cell_restarts > 0 and not options.no_warm_spares and not options.rollout_external:
         patch(module, "ray", RayWithSpares(), reason="Dead rollout servers are replaced by warm spares.")

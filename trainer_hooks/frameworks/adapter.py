@@ -1,14 +1,11 @@
-"""The seam between the shared code and one release of a framework.
+"""The seam between the shared code and a framework. The shared code asks for operations, and never which one it has.
 
-Each supported release has a folder named `FRAMEWORK_MAJOR_MINOR`, whose `adapter.py` defines an `ADAPTER`. Only those
-folders name a framework. The folder of an older release holds what differs, and imports the rest from the newer one.
+Each framework has a folder, whose `adapter.py` defines an `ADAPTER`. Only those folders name a framework.
 """
 
 from __future__ import annotations
 
 import importlib
-import importlib.util
-import re
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -22,61 +19,24 @@ from trainer_hooks.frameworks.targets import Feature, Targets
 #: Tensors with their names. This module imports no torch.
 type NamedTensors = Iterable[tuple[str, Any]]
 
-_FOLDER = re.compile(r"([a-z]+)_(\d+)_(\d+)")
 
+class OptionsPart:
+    """How the launcher reads and changes the framework's options."""
 
-class Adapter:
-    """What the shared code asks of a release. It asks for operations, and never which release it has."""
-
-    #: The framework's package, and the release that this adapter is written for, as a message names it.
-    package: str
-    release: str
-    #: The commits with which whole runs are tested.
-    tested_commits: tuple[str, ...] = ()
     targets: type[Targets]
-    #: The features that this adapter does not have, each with the reason.
-    refusals: Mapping[Feature, str] = {}
-    #: Whether --low-memory-logprobs only turns on the framework's kernel, so that our rules and hooks do not apply.
-    has_fused_logprobs = False
-
-    #: The options of `option_view.Options` and of the shared rules that this release lacks, each with the value that its
+    #: The options of `option_view.Options` and of the shared rules that the framework lacks, each with the value that its
     #: behavior implies.
     absent_options: Mapping[str, object] = {}
     #: What the framework adds to its options in each launch. A difference in these is no change by the user.
     derived_options: Collection[str] = ()
     #: The rules of `options/rules.py` that apply only here, by feature.
-    rules: Mapping[str, Sequence[Any]] = {}
-    #: The wrong results of this release, as in `options/inherited_faults.py`.
-    faults: Sequence[Any] = ()
-
-    #: The import paths of the framework's own synchronous rollout functions, and the prefix of its own data sources.
-    rollout_functions: tuple[str, ...] = ()
-    data_sources: tuple[str, ...] = ()
-    #: The module with the framework's own functions for importance sampling.
-    tis_module = ""
-    #: The files beside Megatron's tracker file by which the framework recognizes a model in --load.
-    model_files: tuple[str, ...] = ()
-    #: The file below --save in which those data sources keep their position after a rollout.
-    position_file = "rollout/global_dataset_state_dict_{}.pt"
-    #: Whether the framework itself omits the samples whose advantage is zero.
-    omits_zero_advantages = False
-    #: Whether the script also saves the actor in the steps in which only the critic trains.
-    saves_idle_actor = False
-    #: Whether the critic's optimizer has options of its own, which the actor's checkpoint records.
-    has_critic_options = False
-    #: Why --run-dir does not turn on --low-memory-logprobs, or "".
-    against_low_memory_default = ""
-    #: Whether the script evaluates after its last rollout, whatever the interval.
-    evaluates_last_rollout = False
-    #: Among the options in a checkpoint: the names of which any marks it as this framework's, and the base model's path.
-    saved_mark: str
-    saved_base_option = "hf_checkpoint"
-
-    # The options
+    rules: Mapping[str, Sequence[Any]]
+    #: The framework's wrong results, as in `options/inherited_faults.py`.
+    faults: Sequence[Any]
 
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
         """Call the framework's parser, and return (the options, what the script receives)."""
-        return (args := parse()), args
+        raise NotImplementedError
 
     def script_options(self, args: Namespace, parsed: Any) -> object:
         """Return what the script receives, given both results of `read` once the launcher has changed `args`."""
@@ -130,28 +90,40 @@ class Adapter:
         """Return the path of a function that keeps credentials out of the framework's own files, if the run needs one."""
         return ""
 
-    def asks_for_cells(self, words: Sequence[str]) -> bool:
-        """Return whether a command line chooses a number of trainer cells through the framework's own options."""
-        return False
 
-    def dump_omits_prefill_graphs(self, offloads: bool, is_colocated: bool) -> bool:
-        """Return whether the framework turns off SGLang's prefill graphs in such a run."""
-        return offloads
+class CheckpointsPart:
+    """What the framework saves, and how its checkpoints become Hugging Face models."""
 
-    def check_recording(self, args: Namespace, typed_options: Mapping[str, object]) -> None:
-        """Warn if the rollouts that this launch dumps would not show the load of the real run."""
+    #: The files beside Megatron's tracker file by which the framework recognizes a model in --load.
+    model_files: tuple[str, ...] = ()
+    #: The prefixes of the import paths of the framework's own data sources.
+    data_sources: tuple[str, ...]
+    #: The file below --save in which those keep their position after a rollout.
+    position_file = "rollout/global_dataset_state_dict_{}.pt"
+    #: Whether the script also saves the actor in the steps in which only the critic trains.
+    saves_idle_actor = False
+    #: Among the options in a checkpoint: the names of which any marks it as this framework's, and the base model's path.
+    saved_marks: tuple[str, ...]
+    saved_base_option = "hf_checkpoint"
+    #: The path of the init hook that stages --save-hf with `rank/exports.py`.
+    export_hook: str
 
     def convert_to_hf(self, options: Namespace, parameters: NamedTensors) -> NamedTensors:
         """Convert an unwrapped model's whole parameters to Hugging Face's tensors, given a checkpoint's options."""
         raise NotImplementedError
 
-    # The prompts
-
     def without_open_groups(self, source: type) -> type:
         """Return a data source class like `source` that leaves the saving of its open groups to `KeepsOpenSamples`."""
         return source
 
-    # The servers
+
+class RolloutsPart:
+    """How the framework starts its servers, generates and evaluates."""
+
+    #: The import paths of the framework's own synchronous rollout functions.
+    rollout_functions: tuple[str, ...]
+    #: Whether the script evaluates after its last rollout, whatever the interval.
+    evaluates_last_rollout = False
 
     def starts_servers(self, args: Namespace) -> bool:
         """Return whether the run generates."""
@@ -168,49 +140,56 @@ class Adapter:
     def use_sglang(self, args: Namespace) -> None:
         """Adapt a run whose servers are SGLang's. Call this in the driver."""
 
+    def use_rollouts_ahead(self, args: Namespace) -> None:
+        """Apply --max-rollouts-ahead, unless `refusals` has it. Raise ConfigError for unsupported options."""
+        raise NotImplementedError
+
+    def check_start(self, args: Namespace, features: Collection[Feature]) -> Callable[[], None]:
+        """Make the driver verify that these features have started. The launcher calls the result after the script."""
+        return lambda: None
+
     def evaluates_at_start(self, args: Namespace) -> bool:
         """Return whether the script evaluates before the first rollout of a resume too."""
         return False
 
-    def has_own_router(self, args: Namespace) -> bool:
-        """Return whether the run has the framework's own router, and not sglang-router."""
-        return False
+    def dump_omits_prefill_graphs(self, offloads: bool, is_colocated: bool) -> bool:
+        """Return whether the framework turns off SGLang's prefill graphs in such a run."""
+        return offloads
 
-    def router_port(self, options: Any) -> int:
-        """Return the port of a router, given the argument of the function that runs it."""
-        return int(options.port)
+    def check_recording(self, args: Namespace, typed_options: Mapping[str, object]) -> None:
+        """Warn if the rollouts that this launch dumps would not show the load of the real run."""
 
-    # The trainer
 
-    def accepts_tis_function(self, args: Namespace) -> bool:
-        """Return whether the run's loss works with a --custom-tis-function-path that is not the framework's own."""
-        return True
+class TrainerPart:
+    """How the framework trains."""
+
+    #: The module with the framework's own functions for importance sampling.
+    tis_module: str
+    #: Whether the framework itself omits the samples whose advantage is zero.
+    omits_zero_advantages = False
+    #: Whether --low-memory-logprobs only turns on the framework's kernel. Otherwise it needs the init hook at this path.
+    has_fused_logprobs = False
+    low_memory_hook: str
 
     def use_trainer_cells(self, args: Namespace) -> None:
         """Make the framework train in cells. Call this in the driver. Raise ConfigError for unsupported options."""
         raise NotImplementedError
 
-    def further_tokens(self, args: Namespace, batch: Mapping[str, Any], logits: Any, until: ExitStack) -> Any:
-        """For --low-memory-logprobs, return the tokens [B * T, k] whose logprobs the loss needs beside the sampled ones.
-
-        Return None if it needs none. Otherwise, make the loss read them from `SealedLogits` until the stack is closed.
-        """
-
     def with_nuclei(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the arguments of `get_log_probs_and_entropy`, with any nuclei in `top_p_token_ids` and its offsets."""
         return arguments
 
-    def has_old_logprob_pass(self, args: Namespace) -> bool:
-        """Return whether the policy's old logprobs get a forward pass, in a run that does not take the rollout's."""
-        raise NotImplementedError
 
-    def needing_old_logprobs(self, args: Namespace) -> list[str]:
-        """Return the options because of which a lean rollout keeps that pass."""
-        raise NotImplementedError
+class Adapter(OptionsPart, CheckpointsPart, RolloutsPart, TrainerPart):
+    """All that the shared code knows of a framework."""
 
-    def omit_old_logprobs(self, args: Namespace, until: ExitStack) -> None:
-        """In a train actor, omit that pass until the stack is closed. This is called only if no option needs it."""
-        raise NotImplementedError
+    #: The framework's package, and the release that this adapter is written for, as a message names it.
+    package: str
+    release: str
+    #: The commits with which whole runs are tested.
+    tested_commits: tuple[str, ...]
+    #: The features that this adapter does not have, each with the reason.
+    refusals: Mapping[Feature, str] = {}
 
 
 _current: Adapter | None = None
@@ -220,7 +199,7 @@ def adapter() -> Adapter:
     """Return the adapter of this process. In the framework's actors, it is that of the package that they have imported."""
     if _current is not None:
         return _current
-    for framework, *_ in release_folders():
+    for framework in frameworks():
         if framework in sys.modules:
             return use_adapter(installed_adapter(framework))
     raise RuntimeError("this process has imported no RL framework, so it has no adapter; call use_adapter first")
@@ -233,27 +212,13 @@ def use_adapter(chosen: Adapter) -> Adapter:
     return chosen
 
 
-def release_folders() -> list[tuple[str, int, int]]:
-    """Return the framework and the version of each supported release, oldest first."""
-    names = (_FOLDER.fullmatch(path.parent.name) for path in Path(__file__).parent.glob("*/adapter.py"))
-    return sorted((name[1], int(name[2]), int(name[3])) for name in names if name)
-
-
-def adapter_of(framework: str, major: int, minor: int) -> Adapter:
-    """Return the adapter of a release. This does not import the framework."""
-    chosen: Adapter = importlib.import_module(f"{__package__}.{framework}_{major}_{minor}.adapter").ADAPTER
-    return chosen
+def frameworks() -> list[str]:
+    """Return the package of each supported framework."""
+    return sorted(path.parent.name.partition("_")[0] for path in Path(__file__).parent.glob("*/adapter.py"))
 
 
 def installed_adapter(framework: str) -> Adapter:
-    """Return the adapter for the installed tree of a framework, which may be a fork with any version number.
-
-    The folder of an older release names a `MARKER`, which is a file that the newer releases have lost.
-    """
-    *older, newest = (release for release in release_folders() if release[0] == framework)
-    spec = importlib.util.find_spec(framework)
-    for release in older:
-        marker = importlib.import_module("{}.{}_{}_{}".format(__package__, *release)).MARKER
-        if spec and any(Path(folder, marker).exists() for folder in spec.submodule_search_locations or ()):
-            return adapter_of(*release)
-    return adapter_of(*newest)
+    """Return the adapter for a framework's installed tree, whichever release or fork that is. It imports none of it."""
+    (folder,) = Path(__file__).parent.glob(f"{framework}_*/adapter.py")
+    chosen: Adapter = importlib.import_module(f"{__package__}.{folder.parent.name}.adapter").ADAPTER
+    return chosen

@@ -167,7 +167,6 @@ class Options:
     sglang_watchdog_timeout: Any
     spec: Any
     start_rollout_id: Any
-    target_modules: Any
     tensor_model_parallel_size: Any
     tis_clip: Any
     tis_clip_low: Any
@@ -176,7 +175,6 @@ class Options:
     true_on_policy_mode: Any
     update_weight_start_version: Any
     update_weight_transport: Any
-    update_weights_interval: Any
     use_checkpoint_opt_param_scheduler: Any
     use_critic: Any
     use_dynamic_batch_size: Any

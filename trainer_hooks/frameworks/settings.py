@@ -80,8 +80,6 @@ class Settings:
     given_megatron_init_path = ""
     given_rollout_log_function_path = ""
     given_tis_function_path = ""
-    #: With LoRA in cells, the options with which every rank loads the frozen model, also after a restart.
-    base_model_options: dict[str, object] | None = None
     #: With --from, until the run has its own checkpoint: the directory and the rollout with which each role begins.
     branch: Mapping[str, tuple[str, int]] = {}
     #: A random ID of the driver. The driver's checkpoints hold `args`, and so carry this ID.

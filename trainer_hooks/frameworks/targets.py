@@ -31,7 +31,6 @@ class Feature(enum.StrEnum):
     INIT_HOOKS = "hooks in the train actors"
     CHECKED_SAVES = "the check of the weights before a save"
     STAGED_EXPORTS = "exports that appear by renaming"
-    DUMP_SETTINGS = "the settings in a rollout's dump"
     OPEN_SAMPLES = "open samples in checkpoints"
     ADMIN_TOKEN = "the servers' admin token"
     START_CHECK = "the driver's check of what has started"
@@ -97,7 +96,7 @@ class Target:
 
 
 class Targets:
-    """An adapter's table. It defines these rows for the shared code of its features, and adds those of its own code."""
+    """An adapter's table. It defines these rows for the shared code, and adds those of its own code."""
 
     # The launcher
     parse_args: Target
@@ -106,24 +105,8 @@ class Targets:
 
     # The driver
     placement_group: Target
-    #: The function after which the servers and the train actors have started.
-    complete_start: Target
-
-    # The rollout manager
-    get_rollout_data: Target
-    #: The rollout function that `--max-rollouts-ahead` replaces. It calls the other functions of that module too.
-    generate_rollout: Target
-    post: Target
-
-    # An engine actor
-    #: The search for free ports, which `servers/process.py` overrides.
-    find_engine_ports: Target
-    server_args: Target
-    launch_server: Target
 
     # A train actor
-    #: The search for the rendezvous port, which `rank/train_actor.py` overrides.
-    find_rendezvous_port: Target
     setup_model: Target
     #: The loads of the trained model, and of the reference model and the teacher.
     load_checkpoint: Target
@@ -131,9 +114,6 @@ class Targets:
     #: The function with which the train actor saves a model or an adapter, and Megatron's function that it calls.
     save: Target
     save_checkpoint: Target
-    #: The function that writes --save-hf, and the path of the init hook that wraps it with `rank/exports.py`.
-    export_model: Target
-    export_hook = ""
     get_args: Target
     named_weights: Target
     train_actor: Target
@@ -146,20 +126,13 @@ class Targets:
     finalize_model_grads: Target
     compute_advantages: Target
     reinforce_returns: Target
-    #: `get_log_probs_and_entropy` as the train actor imports it, and the two functions that it calls.
+    #: `get_log_probs_and_entropy` as the train actor imports it, and the function with which it selects the responses.
     get_log_probs: Target
     get_responses: Target
-    softmax: Target
     log_rollout_data: Target
     log: Target
     #: The function that creates the process group for weight updates.
     new_process_group: Target
-    #: The functions of the updater that broadcasts, and of the colocated one, which broadcasts to its remote engines.
-    connect_engines: Target
-    broadcast_weights: Target
-    connect_remote_engines: Target
-    broadcast_to_remote_engines: Target
-    send_to_colocated_engine: Target
 
     @classmethod
     def rows(cls) -> Iterator[Target]:

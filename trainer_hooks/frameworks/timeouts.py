@@ -60,3 +60,12 @@ def _margin_s(args: Namespace, given_s: float | None) -> float:
     if given_s or not args.max_cell_restarts:  # Without replacements, a false alarm would lose a cell permanently.
         return math.inf
     return MARGIN_S
+
+
+def extend_retries(args: Namespace) -> None:
+    """Make sglang-router retry a request for 5 s instead of 0.4 s, unless the user has set its retry options.
+
+    The router may pick the dead server again for a retry, so it needs more of them.
+    """
+    if (view(args).router_retry_max_retries, view(args).router_retry_max_backoff_ms) == (5, 30_000):
+        args.router_retry_max_retries, args.router_retry_max_backoff_ms = 12, 1000

@@ -1,9 +1,9 @@
-"""What trainer cells need from a framework's objects."""
+"""What the shared code needs from a framework's objects."""
 
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -59,16 +59,27 @@ class DataIterator(Protocol):
     offset: int
 
 
-class DataSource(Protocol):
-    """The rollout manager's source of prompts, which can save its position in the dataset."""
+class ServerGroupConfig(Protocol):
+    """An entry of --sglang-config. `worker_type` is a string or an enum of strings, and `overrides` has SGLang's options."""
 
-    def save(self, rollout_id: int) -> None: ...
+    worker_type: object
+    num_gpus_per_engine: int
+    overrides: dict[str, Any]
 
 
-class PromptManager(Protocol):
-    """The part of the rollout manager that draws prompts."""
+class GeneratedSample(Protocol):
+    """The frameworks' `Sample`. `weight_versions` has one entry for each reply that is part of the response."""
 
-    args: Namespace
-    data_source: DataSource
+    weight_versions: list[str]
+    response_length: int
+    loss_mask: list[int] | None
+    remove_sample: bool
 
-    def get_num_rollout_per_epoch(self) -> int: ...
+
+def flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:
+    """Yield the samples of nested groups."""
+    for sample in samples:
+        if isinstance(sample, list):
+            yield from flattened(sample)
+        elif hasattr(sample, "weight_versions"):
+            yield sample  # type: ignore[misc]

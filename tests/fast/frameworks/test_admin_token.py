@@ -16,7 +16,8 @@ from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIA
 from trainer_hooks.frameworks.admin_token import admin_token, choose_admin_token, send_admin_token, with_admin_token
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.process import Server, StandbyServer, server_command, token_variables
+from trainer_hooks.frameworks.servers.command import server_command, token_variables
+from trainer_hooks.frameworks.servers.process import Server, StandbyServer
 
 
 @pytest.fixture

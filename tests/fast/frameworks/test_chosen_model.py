@@ -19,7 +19,6 @@ from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, t
 from trainer_hooks.frameworks.checkpoints.initial_weights import parse_with_initial_weights
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume, prepare_without_cells
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
-from trainer_hooks.frameworks.miles_0_1.lora_options import separate_base_model
 from trainer_hooks.frameworks.options.rope import use_rope_scaling
 from trainer_hooks.frameworks.settings import Settings
 
@@ -83,14 +82,6 @@ def test_a_start_over_beside_one_roles_checkpoint_returns_to_those_weights(direc
     args = script.parse()
     with mock.patch.dict("trainer_hooks.frameworks.checkpoints.resume._resumed"):
         assert not prepare_resume(args) and (args.load, args.finetune) == ("converted", True)
-
-
-def test_an_adapter_resumes_on_the_base_model_that_it_began_with(directories, tmp_path, monkeypatch):
-    Script(tmp_path, lora_rank=8).run_in_cells(2)
-    monkeypatch.setattr(sys, "argv", ["train.py", "--load", "converted", "--load", "save"])
-    args = Script(tmp_path, load="base", critic_load=None).parse()
-    separate_base_model(args, "save")
-    assert (args.load, Settings(args).base_model_options["load"]) == ("save", "converted")
 
 
 def launch(script, rollouts):
@@ -228,5 +219,5 @@ def _scaling_problem(rank, world, kind, options):
 
 def test_a_release_without_a_hook_for_it_is_refused(tmp_path):
     installed = mock.Mock(obstacle=lambda feature: "its options are frozen", adapter=fake_framework.MILES)
-    with pytest.raises(ConfigError, match="scales RoPE.* its options are frozen. Use Miles v0.1.0"):
+    with pytest.raises(ConfigError, match="scales RoPE.* its options are frozen. Use Miles v0.2.1"):
         use_rope_scaling(installed, Namespace(hf_checkpoint=model(tmp_path, rope_scaling=YARN)))

@@ -22,9 +22,9 @@ from dist_utils import wait_for
 from megatron_rollout.runtime.placement import start_ray
 from megatron_rollout.runtime.ray_utils import send_signal
 from trainer_hooks.frameworks.servers import manager, pinger
-from trainer_hooks.frameworks.servers.router import extend_retries
-from trainer_hooks.frameworks.servers.states import SILENCE_S
+from trainer_hooks.frameworks.servers.pinger import SILENCE_S
 from trainer_hooks.frameworks.slime_0_4.serving_cluster import with_cluster_watch
+from trainer_hooks.frameworks.timeouts import extend_retries
 
 SERVERS, PROMPTS, ANSWERS = 3, 9, 4
 #: slime's attempts for each request, a second apart.

@@ -6,8 +6,8 @@ import pytest
 
 from megatron_rollout.serve import args as server_args
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers.command import server_command
 from trainer_hooks.frameworks.servers.drafts import choose_speculation, log_acceptance
-from trainer_hooks.frameworks.servers.process import server_command
 
 OVER, FILTER = dict(over_sampling_batch_size=64), dict(dynamic_sampling_filter_path="mine.keep")
 

@@ -5,7 +5,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from fake_framework import MILES, faked, table
+from fake_framework import SLIME, faked, table
 
 from trainer_hooks.frameworks.launcher.launch import launch
 from trainer_hooks.frameworks.targets import Target
@@ -16,7 +16,7 @@ def run_script(tmp_path, monkeypatch):
     """Run a launch script whose `commands` all fail with one status."""
     monkeypatch.setattr(sys, "argv", [])
     monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.miles"])
+    monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.slime"])
     monkeypatch.setattr("trainer_hooks.frameworks.launcher.launch.exit_if_driver", lambda: None)  # It would end pytest.
 
     def run(text, returned, before=(), after=()):
@@ -27,7 +27,7 @@ def run_script(tmp_path, monkeypatch):
         commands.execute_train = lambda: commands.exec_command("ray job submit -- python3 train.py")
         monkeypatch.setitem(sys.modules, "commands", commands)
         (tmp_path / "run.py").write_text(f"import subprocess, commands\n{text}\n")
-        framework = faked(MILES, targets=table(exec_command=Target("commands", "exec_command")))
+        framework = faked(SLIME, targets=table(exec_command=Target("commands", "exec_command")))
         launch(framework, [*before, str(tmp_path / "run.py"), *after])
         return commands
 

@@ -24,7 +24,7 @@ from trainer_hooks.frameworks.launcher import launch as host_launch
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
 from trainer_hooks.frameworks.launcher.launch import install, launch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, trainer_cell_problems
-from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
+from trainer_hooks.frameworks.servers.command import replace_sglang, server_command
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime_0_4 import serving_cluster
 from trainer_hooks.frameworks.slime_0_4.rollouts import with_megatron_servers
@@ -450,11 +450,12 @@ def test_several_cells_cannot_stream_their_optimizer_state_to_disk(cells, reject
     use_adapter(MILES)
     gpus = dict(actor_num_nodes=1, actor_num_gpus_per_node=2)
     args = host_args("", "--num-trainer-cells", cells, stream_optimizer_state_to_disk=True, **gpus)
+    Settings(args).has_native_trainer = cells == "1"
     named = [problem.partition(":")[0] for problem in trainer_cell_problems(args)]
     assert named == ["--stream-optimizer-state-to-disk"] * rejected
 
 
-def test_slime_0_4_refuses_a_resume_without_its_dataset_position(tmp_path, monkeypatch):
+def test_slime_refuses_a_resume_without_its_dataset_position(tmp_path, monkeypatch):
     """That release has dropped the option by which the shared code knows that a position is saved."""
     prepare_resume = resume.prepare_resume
 

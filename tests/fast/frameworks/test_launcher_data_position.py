@@ -1,12 +1,12 @@
-"""The dataset position that is saved with a slime or Miles checkpoint."""
+"""The dataset position that is saved with a slime checkpoint."""
 
-import asyncio
 from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.frameworks.checkpoints.data_position import position_file, with_early_position
+from trainer_hooks.frameworks.checkpoints.directories import position_file
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
+from trainer_hooks.frameworks.slime_0_4.early_position import with_early_position
 
 STOCK = "slime.data.data_source.RolloutDataSourceWithBuffer"
 
@@ -33,29 +33,21 @@ class Manager:
         self.saved[rollout_id] = self.offset
 
 
-class AsyncManager(Manager):
-    async def _get_rollout_data(self, rollout_id):
-        self.offset += 4
-
-
-@pytest.mark.parametrize("base", [Manager, AsyncManager])
 @pytest.mark.parametrize(
     ("changes", "checkpoints"),
     [
         ({}, (1, 3, 4)),
         ({"num_rollout": None, "num_epoch": 2}, (1, 2, 3)),
-        ({"save_trigger_sentinel": "save-now"}, range(5)),
         ({"data_source_path": STOCK}, range(5)),
         ({"data_source_path": "own.Source"}, (1, 3, 4)),
         ({"data_source_path": "own.Source", "recovery_save_interval": 3}, (1, 2, 3, 4)),
         ({"save": None}, ()),
     ],
 )
-def test_the_position_is_saved_before_the_model_and_excludes_later_rollouts(base, changes, checkpoints):
-    manager = with_early_position(base)(**changes)
+def test_the_position_is_saved_before_the_model_and_excludes_later_rollouts(changes, checkpoints):
+    manager = with_early_position(Manager)(**changes)
     for rollout in range(5):
-        if pending := manager._get_rollout_data(rollout_id=rollout):
-            asyncio.run(pending)
+        manager._get_rollout_data(rollout_id=rollout)
     expected = {rollout: 4 * (rollout + 1) for rollout in checkpoints}
     assert manager.saved == expected
     for rollout in checkpoints:

@@ -1,11 +1,9 @@
 """What --lean-steps omits with which options, in which rollouts, and what it says. tests/hosts compares the weights."""
 
-import sys
 from argparse import Namespace
-from types import SimpleNamespace
 
 import pytest
-from fake_framework import MILES, faked, table
+from fake_framework import MILES
 
 from trainer_hooks.cells.supervision.limits import MEMORY
 from trainer_hooks.frameworks.adapter import use_adapter
@@ -23,10 +21,9 @@ from trainer_hooks.frameworks.options.lean_steps import (
 )
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.targets import Target
 from trainer_hooks.samples.zero_advantages import named_of_trained
 
-REFERENCE, OLD, ZEROS = Work
+REFERENCE, ZEROS = Work
 STOCK = dict(lean_steps=True, skip_zero_advantages=False, num_trainer_cells=1, compute_advantages_and_returns=True)
 STOCK |= dict(advantage_estimator="grpo", loss_type="policy_loss", use_kl_loss=True, kl_loss_coef=0.0, kl_coef=0.0)
 STOCK |= dict(rollout_batch_size=1, n_samples_per_prompt=8, global_batch_size=8, keep_old_actor=False)
@@ -38,21 +35,6 @@ def options(**given):
     return Namespace(**STOCK | given)
 
 
-@pytest.fixture
-def miles(monkeypatch):
-    """Miles' module of options, with a check that words its assertions as the real one does."""
-
-    def validate(args):
-        if args.keep_old_actor:
-            raise AssertionError("--skip-actor-forward-only is incompatible with: --keep-old-actor, --use-opd")
-
-    module = SimpleNamespace(validate_skip_actor_forward_only=validate)
-    monkeypatch.setitem(sys.modules, "fake_arguments", module)
-    row = Target("fake_arguments", "validate_skip_actor_forward_only")
-    use_adapter(faked(MILES, targets=table(validate_single_pass=row)))
-    return module
-
-
 @pytest.mark.parametrize(
     ("given", "needs"),
     [
@@ -61,13 +43,8 @@ def miles(monkeypatch):
         (dict(kl_loss_coef=0.1), {REFERENCE: ["--kl-loss-coef"], ZEROS: ["--kl-loss-coef"]}),
         (dict(use_kl_loss=False, kl_coef=0.1), dict.fromkeys(Work, ["--kl-coef"])),
         (dict(entropy_coef=0.1), {REFERENCE: [], ZEROS: ["--entropy-coef"]}),
-        (dict(global_batch_size=4), {REFERENCE: [], OLD: ["--global-batch-size"], ZEROS: []}),
-        (
-            dict(global_batch_size=4, num_steps_per_rollout=2),
-            {REFERENCE: [], OLD: ["--num-steps-per-rollout"], ZEROS: []},
-        ),
+        (dict(global_batch_size=4), {REFERENCE: [], ZEROS: []}),
         (dict(dump_details="dumps", save_debug_train_data="dumps/0.pt"), {REFERENCE: [], ZEROS: ["--dump-details"]}),
-        (dict(global_batch_size=4, use_rollout_logprobs=True), {REFERENCE: [], ZEROS: []}),
         (dict(num_trainer_cells=None), {REFERENCE: [], ZEROS: ["the missing --num-trainer-cells"]}),
         (dict(skip_zero_advantages=True), {REFERENCE: []}),
         (dict(compute_advantages_and_returns=False, loss_type="sft_loss"), {ZEROS: ["--loss-type"]}),
@@ -92,30 +69,24 @@ def test_work_is_kept_for_the_options_that_need_it(given, needs):
         (dict(custom_hook_of_a_later_release_path="mine.f"), "--custom-hook-of-a-later-release-path"),
     ],
 )
-def test_some_options_keep_everything(miles, given, flag):
+def test_some_options_keep_everything(given, flag):
     assert needs_of(options(**given)) == dict.fromkeys(Work, [flag])
 
 
-def test_miles_own_check_decides_about_its_old_logprobs(miles):
-    assert needs_of(options())[OLD] == []
-    assert needs_of(options(keep_old_actor=True))[OLD] == ["--keep-old-actor", "--use-opd"]
-    assert needs_of(options(custom_tis_function_path="mine.tis"))[OLD] == ["--custom-tis-function-path"]
-    assert OLD not in needs_of(options(skip_actor_forward_only=True))
-    miles.validate_skip_actor_forward_only = lambda args: args.an_option_of_another_megatron
-    assert "an_option_of_another_megatron" in needs_of(options())[OLD][0]
-    del miles.validate_skip_actor_forward_only
-    assert needs_of(options())[OLD] == ["this version of Miles"]
+def test_miles_omits_the_samples_itself():
+    use_adapter(MILES)
+    assert needs_of(options()) == {REFERENCE: []}
 
 
 def test_the_launcher_says_what_it_omits_and_what_needs_the_rest():
-    use_lean_steps(args := options(global_batch_size=4, get_mismatch_metrics=True))
+    use_lean_steps(args := options())
     assert f"{describe(needs_of(args))} {describe_metrics(needs_of(args))}" == (
         "--lean-steps omits the reference pass and the samples whose advantage is zero in 9 of 10 rollouts. "
-        "It keeps the old-logprob pass because of --global-batch-size and --get-mismatch-metrics. "
         "Only complete rollouts log the metrics of an omitted pass, such as train/kl_loss. "
         "If a rollout omits samples, its means over tokens get the suffix _of_trained, as in "
         "train/entropy_loss_of_trained and train/train_rollout_logprob_abs_diff_of_trained."
     )
+    assert describe(needs_of(options(entropy_coef=0.1))).endswith("advantage is zero because of --entropy-coef.")
     assert needs_of(args)[REFERENCE] == [], "our own init hook is no custom function"
 
 

@@ -10,8 +10,8 @@ import torch
 from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.device import FORMER_NCCL, NEW_NCCL, nccl_backend, nccl_version
+from trainer_hooks.frameworks.servers.command import check_backend
 from trainer_hooks.frameworks.servers.nccl import check_nccl, dotted
-from trainer_hooks.frameworks.servers.process import check_backend
 
 
 @pytest.fixture(autouse=True)

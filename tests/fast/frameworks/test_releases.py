@@ -7,12 +7,13 @@ import sys
 import textwrap
 from argparse import Namespace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from fake_framework import SLIME, faked, table
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import adapter_of, installed_adapter, release_folders
+from trainer_hooks.frameworks.adapter import frameworks, installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.releases import training_step
@@ -80,26 +81,31 @@ def test_a_missing_part_is_named(modules, named, importable):
     assert ROW.lack() == named
 
 
-@pytest.mark.parametrize(("file", "release"), [("server_group.py", "v0.1.0"), ("later.py", "v0.2.1")])
-def test_a_tree_gets_the_newest_adapter_unless_it_has_an_older_releases_file(tmp_path, monkeypatch, file, release):
-    (folder := tmp_path / "miles/ray/rollout").mkdir(parents=True)
-    (folder / file).touch()
+def test_miles_from_before_its_worker_manager_gets_one_message(tmp_path, monkeypatch):
+    """Miles v0.1.0 has these two functions, and no module for its options' classes."""
+    (folder := tmp_path / "miles/utils").mkdir(parents=True)
+    (folder / "arguments.py").write_text("def parse_args(add=None): ...\ndef miles_validate_args(args): ...")
     monkeypatch.syspath_prepend(tmp_path)
-    assert installed_adapter("miles").release == f"Miles {release}"
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    with mock.patch.dict(sys.modules), pytest.raises(ConfigError) as refusal:
+        install(installed_adapter("miles"))
+        sys.modules["miles.utils.arguments"].parse_args()
+    (problem,) = refusal.value.problems
+    assert "differs from Miles v0.2.1" in problem and "so use Miles v0.2.1" in problem
 
 
 def test_a_slime_from_before_its_own_recovery_is_refused_whatever_the_options(importable, monkeypatch):
     """Such a release has wrong results that no adapter corrects."""
     importable(utils__arguments="def parse_args(add=None): ...\ndef slime_validate_args(args): ...", ray__rollout="")
     monkeypatch.setattr(sys, "argv", ["train.py"])
-    install(adapter_of("slime", 0, 4))
+    install(installed_adapter("slime"))
     with pytest.raises(ConfigError, match="differs from slime v0.4.0: .*training_recovery.* so use slime v0.4.0"):
         sys.modules["slime.utils.arguments"].parse_args()
 
 
-@pytest.mark.parametrize("release", release_folders(), ids=str)
-def test_an_adapter_needs_rows_for_each_option_that_it_does_not_refuse(release):
-    chosen = adapter_of(*release)
+@pytest.mark.parametrize("framework", frameworks())
+def test_an_adapter_needs_rows_for_each_option_that_it_does_not_refuse(framework):
+    chosen = installed_adapter(framework)
     covered = {feature for row in chosen.targets.rows() for feature in row.features}
     assert {feature for feature in Feature if feature.startswith("--")} <= {
         *covered,

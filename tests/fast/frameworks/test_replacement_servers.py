@@ -3,15 +3,13 @@
 import argparse
 import ssl
 from dataclasses import dataclass
-from types import SimpleNamespace
-
-import pytest
 
 from megatron_rollout.serve.args import make_settings, parser
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.actors import ActorServer, GroupLayout
-from trainer_hooks.frameworks.servers.process import server_client, server_command
+from trainer_hooks.frameworks.servers.actors import ActorServer
+from trainer_hooks.frameworks.servers.command import server_command
+from trainer_hooks.frameworks.servers.process import server_client
 
 
 @dataclass
@@ -30,15 +28,13 @@ def awaits_weights(args):
     return make_settings(parser().parse_args(["--model-path", "model", *flags])).await_weights
 
 
-@pytest.mark.parametrize("gets_updates", [True, False])
-def test_a_replacement_awaits_weights_unless_the_run_sends_none(gets_updates):
+def test_a_replacement_awaits_weights():
     parsed = argparse.ArgumentParser()
     add_launcher_arguments(parsed)
     args = parsed.parse_args([])
-    args.debug_skip_weight_update = not gets_updates
     group = Group(args, (None, [0], [0]), [None])
-    server = ActorServer(SimpleNamespace(layout=GroupLayout()), group, slice(0, 1), [], joined=False)
-    assert awaits_weights(server._group_on([Slot("group", 0, gpu=0)]).args) == gets_updates
+    server = ActorServer(None, group, slice(0, 1), [], joined=False)
+    assert awaits_weights(server._group_on([Slot("group", 0, gpu=0)]).args)
     assert not awaits_weights(group.args)
 
 

@@ -10,7 +10,7 @@ import pytest
 from fake_framework import MILES, SLIME, faked
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
+from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.miles_0_2 import rules as miles_rules
 from trainer_hooks.frameworks.option_view import Options, require_options, view
 from trainer_hooks.frameworks.options import rules
@@ -43,10 +43,10 @@ def test_the_view_reads_later_changes_and_writes_nothing():
 
 
 def test_an_absent_option_has_the_value_that_the_adapter_declares_and_any_other_raises():
-    use_adapter(adapter_of("slime", 0, 4))
+    use_adapter(installed_adapter("slime"))
     options = view(Namespace(keep_old_actor=True))
     assert (options.rollout_global_dataset, options.keep_old_actor, options.sglang_pp_size) == (True, True, None)
-    assert "update_weights_interval" in options and "fp8_recipe" not in options
+    assert "rollout_global_dataset" in options and "fp8_recipe" not in options
     with pytest.raises(ConfigError, match="this slime lacks these options, on which the plugin relies: fp8_recipe. "):
         rule_problems(
             Namespace(**dict.fromkeys({rule.name for rule in RULES[rules.CELLS]} - {"fp8_recipe"})), rules.CELLS
@@ -54,7 +54,7 @@ def test_an_absent_option_has_the_value_that_the_adapter_declares_and_any_other_
 
 
 def test_the_launcher_names_every_option_that_a_fork_has_lost():
-    use_adapter(adapter_of("slime", 0, 4))
+    use_adapter(installed_adapter("slime"))
     complete = dict.fromkeys(Options.__annotations__)
     require_options(Namespace(**complete))
     with pytest.raises(ConfigError, match="relies: qk_clip, spec. .*--custom-config-path.*slime v0.4.0"):
@@ -81,6 +81,7 @@ def test_no_stand_in_for_a_framework_function_drops_unknown_arguments():
     assert dropping <= {
         "actor.py: lambda",  # An updater for a cell without engines.
         "background.py: end_if_killed",  # A signal handler.
+        "cell_rank.py: load_shard",  # The driver has already divided the batch.
         "engine_guard.py: lambda",  # The calls of a dead engine.
         "process.py: stand_by",  # The framework's constructor gets all arguments later.
         "router.py: lambda",  # These find a request's URL, and the request itself is sent whole.
@@ -94,8 +95,8 @@ def test_no_option_is_read_with_an_unchecked_default():
     reads = [call for call in calls("getattr") if len(call.args) == 3 and ast.unparse(call.args[0]).endswith("args")]
     assert [ast.unparse(call) for call in reads + calls("args).get")] == [
         # Miles' `absent_option` is a part of the view, and so cannot use it.
-        "vars(args).get('train_backend', 'megatron')",
         "vars(args).get('backend')",
+        "vars(args).get('train_backend', 'megatron')",
     ]
 
 
@@ -110,35 +111,21 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule, mo
         others = dict(colocate=False, debug_train_only=False, num_trainer_cells=2, context_parallel_size=2)
         others |= dict(moe_router_bias_update_rate=0.001)
         others |= dict(save="saved", use_precision_aware_optimizer=True, async_save=True)
+        others |= dict(use_critic=True, optimizer_cpu_offload=False, debug_rollout_only=True)
+        others["lora_rank"] = rule.name == "overlap_param_gather"
         others |= dict(actor_num_nodes=1, actor_num_gpus_per_node=4)
         others["fp8"] = rule.name == "fp8_recipe"
         args = Namespace(**others | {"update_weight_transport": "disk", rule.name: value})
+        Settings(args).has_native_trainer = framework is MILES and rule.name == "dist_ckpt_optim_fully_reshardable"
         use_adapter(faked(framework, rules={feature: [rule]}))
         return rule_problems(args, feature)
 
     rejected = rule.flag.partition(" ")[2]
-    (problem,) = problems(rejected or "other")
+    (problem,) = problems(["1:rollout:0:kill"] if rule.name == "inject_fault" else rejected or "other")
     assert problem.startswith(rule.flag) and problem.endswith(rule.remedy)
     assert not rejected or problems([rejected, "other"]) == [problem]
     for value in (None, False, 0, "", *rule.allowed, *(["other"] if rejected else [])):
         assert problems(value) == []
-
-
-@pytest.mark.parametrize(
-    "works",
-    [
-        dict(optimizer_cpu_offload=True, async_save=False),
-        dict(no_save_optim=True, num_trainer_cells=4),
-        dict(lora_rank=8),
-    ],
-)
-def test_only_saves_that_would_fail_are_refused(works):
-    options = dict(save="saved", dist_ckpt_optim_fully_reshardable=True, use_precision_aware_optimizer=True)
-    options |= dict(async_save=True, custom_megatron_post_save_hook_path="own.hook")
-    options |= dict(actor_num_nodes=1, actor_num_gpus_per_node=4, num_trainer_cells=2)
-    use_adapter(MILES)
-    assert len(rule_problems(Namespace(**options), rules.CELLS)) == 2
-    assert rule_problems(Namespace(**options | works), rules.CELLS) == []
 
 
 def test_settings_are_plain_values_that_copies_do_not_share():

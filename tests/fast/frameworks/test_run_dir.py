@@ -18,7 +18,7 @@ from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights
 from trainer_hooks.events import heartbeat
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
+from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
@@ -90,9 +90,6 @@ def test_explicit_options_win_and_the_others_keep_their_order(expand):
     assert (given_directories("--num-trainer-cells"), given_directories("--save-interval")) == (["2"], ["5"])
     expand("")
     assert (last("--num-trainer-cells"), last("--save-interval")) == ("1", str(ONLY_AT_THE_END))
-    use_adapter(ADAPTERS["miles"])
-    expand("--use-fault-tolerance --ft-components train rollout")
-    assert last("--num-trainer-cells") is None
 
 
 @pytest.mark.parametrize(
@@ -266,7 +263,7 @@ def test_the_plan_of_a_resume_changes_no_file(tmp_path):
 
 
 def test_values_that_the_ranks_derive_are_no_changes():
-    use_adapter(adapter_of("slime", 0, 4))
+    use_adapter(installed_adapter("slime"))
     given = dict(
         use_critic=False, lr=1.0, num_rollout=10, rollout_batch_size=4, n_samples_per_prompt=4, global_batch_size=8
     )

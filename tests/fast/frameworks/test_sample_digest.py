@@ -6,7 +6,7 @@ import pytest
 
 from trainer_hooks.samples.sample_digest import changed_options, sample_digest
 
-#: The defaults of options that Miles v0.1.0 has, and that earlier versions lack.
+#: The defaults of options that Miles has had since v0.1.0.
 GAINED = dict(use_opd=False, opd_log_prob_top_k=0, opd_top_k_strategy="only-student", rollout_sample_hook_path=[])
 TOP_K = GAINED | dict(opd_log_prob_top_k=4)
 

@@ -16,8 +16,9 @@ from megatron_rollout.runtime.placement import start_ray
 from megatron_rollout.runtime.threads import Background
 from tests.chaos.testbed import server_faults
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.actors import ActorLauncher, GroupLayout
-from trainer_hooks.frameworks.servers.process import Server, ServerActor, refuses, server_command
+from trainer_hooks.frameworks.servers.actors import ActorLauncher
+from trainer_hooks.frameworks.servers.command import server_command
+from trainer_hooks.frameworks.servers.process import Server, ServerActor, refuses
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 pytestmark = pytest.mark.e2e
@@ -55,7 +56,7 @@ def busy_server(cluster, tmp_path):
     actor = ray.remote(Engine).remote()
     (rank,) = children(ray.get(actor.init.remote(server_command(args), model, find_free_port()), timeout=240))
     group = SimpleNamespace(args=args, all_engines=[actor], nodes_per_engine=1, worker_type="regular")
-    launcher = ActorLauncher(SimpleNamespace(server_groups=[group]), GroupLayout(), Background(lambda: None))
+    launcher = ActorLauncher(SimpleNamespace(server_groups=[group]), Background(lambda: None))
     actor.flush_cache.remote(tmp_path / "busy")
     wait_for((tmp_path / "busy").exists)
     yield launcher.find(0), rank

@@ -41,8 +41,6 @@ class InstantWorld(ServerWorld):
 class Framework:
     """Its rollouts and evaluations lose all servers, and then send one request that is not retried."""
 
-    _health_monitors = ()
-
     def __init__(self, args, world):
         self.args = args
         self.world = world
@@ -67,8 +65,6 @@ class Framework:
         async with httpx.AsyncClient(transport=httpx.MockTransport(route)) as client:
             return (await client.post("http://router:3000/generate")).raise_for_status().json()
 
-    def health_monitoring_pause(self): ...
-
     def dispose(self): ...
 
 
@@ -85,7 +81,7 @@ def start(monkeypatch):
         args = Namespace(
             cell_start_timeout=30.0, max_cell_restarts=max_cell_restarts, rollout_external=False, offload_rollout=False
         )
-        managers.append(manager_module.with_mixin(manager_module.BlockingManager, Framework)(args, world))
+        managers.append(manager_module.with_mixin(manager_module.SupervisingManager, Framework)(args, world))
         managers[0]._service.follow_hardware(world.places)
         update(managers[0])
         return managers[0]
@@ -95,7 +91,7 @@ def start(monkeypatch):
 
 
 def update(manager):
-    manager._service.prepare_update(0, False, False)
+    manager._service.prepare_update(0, False)
     for process in manager.world.members():
         process.version = 1
     manager._service.end_update(1)

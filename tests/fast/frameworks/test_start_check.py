@@ -1,18 +1,17 @@
 """The driver asks the framework's router and its workers whether our servers have started."""
 
-import asyncio
 import sys
 from argparse import Namespace
 from types import ModuleType
 
 import httpx
 import pytest
-from fake_framework import SLIME, faked, table
+from fake_framework import SLIME, faked
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.adapter import use_adapter
-from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.launcher import start_check
+from trainer_hooks.frameworks.launcher.framework_classes import replace_everywhere
 from trainer_hooks.frameworks.releases.installed import Installed
 from trainer_hooks.frameworks.targets import Feature, Target
 
@@ -26,7 +25,7 @@ def placement_group(monkeypatch):
     for name, module in modules.items():
         monkeypatch.setitem(sys.modules, name, module)
 
-    async def update_weights():
+    def update_weights():
         return "updated"
 
     modules["fake.script"].update = modules["fake.ray.placement_group"].update_weights = update_weights
@@ -34,15 +33,15 @@ def placement_group(monkeypatch):
     return modules["fake.ray.placement_group"]
 
 
-def start(monkeypatch, replies, route="/workers", features=(Feature.ROLLOUTS,)):
+def start(monkeypatch, replies, features=(Feature.ROLLOUTS,)):
     """Install the check for a router whose workers give these replies, and return it with the list of its requests."""
     requests, urls = [], [f"http://worker{number}:1" for number in range(len(replies))]
 
     def answer(request):
         requests.append(request)
         if request.url.host == "router":
-            listed = {"urls": urls} if route == "/list_workers" else {"workers": [{"url": f"{url}@0"} for url in urls]}
-            return httpx.Response(200, json=listed) if request.url.path == route else httpx.Response(404)
+            listed = {"workers": [{"url": f"{url}@0"} for url in urls]}
+            return httpx.Response(200, json=listed) if request.url.path == "/workers" else httpx.Response(404)
         if (reply := replies[int(request.url.host.removeprefix("worker"))]) is None:
             raise httpx.ConnectError("refused")
         return reply
@@ -52,20 +51,19 @@ def start(monkeypatch, replies, route="/workers", features=(Feature.ROLLOUTS,)):
     args = Namespace(cell_start_timeout=1, sglang_router_ip="router", sglang_router_port=1, rollout_http_token="secret")
     module = sys.modules["fake.ray.placement_group"]
     row = Target(module.__name__, "update_weights" if hasattr(module, "update_weights") else "create_training_models")
-    framework = faked(SLIME, package="fake", release="fake v0.9", targets=table(complete_start=row))
+    framework = faked(SLIME, package="fake", release="fake v0.9")
     check = start_check.StartCheck(Installed(use_adapter(framework)), args, features)
-    check.install()
+    check.install(row)
     return check, requests
 
 
 def update():
-    return asyncio.run(sys.modules["fake.script"].update())
+    return sys.modules["fake.script"].update()
 
 
-@pytest.mark.parametrize("route", ["/workers", "/list_workers"])
 @pytest.mark.parametrize("replies", [[OURS], [None, OURS], [SGLANG, OURS]])
-def test_one_server_of_ours_is_enough_and_is_asked_once(placement_group, monkeypatch, caplog, route, replies):
-    check, requests = start(monkeypatch, replies, route)
+def test_one_server_of_ours_is_enough_and_is_asked_once(placement_group, monkeypatch, caplog, replies):
+    check, requests = start(monkeypatch, replies)
     assert update() == "updated"
     asked = len(requests)
     assert update() == "updated" and len(requests) == asked

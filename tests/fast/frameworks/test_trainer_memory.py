@@ -25,7 +25,7 @@ def hooks(args, framework="slime"):
 
 def test_the_option_needs_no_other_feature():
     assert hooks(options()) == hooks(options(loss_type="sft_loss")) == ["low_memory", "out_of_memory"]
-    assert hooks(options(rollout_top_p=0.9), "miles") == hooks(options()), "Miles does not replay top-p"
+    assert hooks(options(rollout_top_p=0.9), "miles") == ["out_of_memory"], "Miles has its own kernel"
 
 
 def test_only_runs_with_a_feature_of_ours_get_the_advice():
@@ -36,17 +36,16 @@ def test_only_runs_with_a_feature_of_ours_get_the_advice():
 
 
 @pytest.mark.parametrize(
-    ("framework", "given", "named"),
+    ("given", "named"),
     [
-        ("slime", dict(loss_type="custom_loss"), "--loss-type custom_loss"),
-        ("miles", dict(loss_type="loss_of_a_later_release"), "--loss-type loss_of_a_later_release"),
-        ("slime", dict(rollout_top_p=0.9), "--rollout-top-p 0.9"),
-        ("miles", dict(train_backend="fsdp"), "--train-backend fsdp"),
+        (dict(loss_type="custom_loss"), "--loss-type custom_loss"),
+        (dict(loss_type="loss_of_a_later_release"), "--loss-type loss_of_a_later_release"),
+        (dict(rollout_top_p=0.9), "--rollout-top-p 0.9"),
     ],
 )
-def test_what_may_read_the_logits_is_rejected_in_one_line(framework, given, named):
+def test_what_may_read_the_logits_is_rejected_in_one_line(given, named):
     with pytest.raises(ConfigError) as error:
-        hooks(options(**given), framework)
+        hooks(options(**given))
     (problem,) = error.value.problems
     assert problem.startswith(f"--low-memory-logprobs cannot run this: {named}")
 

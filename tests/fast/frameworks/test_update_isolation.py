@@ -12,19 +12,16 @@ from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.driver.pairing import Pairing
-from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
+from trainer_hooks.frameworks.driver.weight_update import WeightUpdate
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.control import RolloutServer
 
 
-class Hosts(Sender):
+class Hosts:
     """Every member of a broadcast must reach every other. A server that is dropped stays away until `restart`."""
 
-    group_name = "test"
-
-    def __init__(self, cells, servers, cuts, is_independent=True, can_restart=True):
-        self.is_independent = is_independent
+    def __init__(self, cells, servers, cuts, can_restart=True):
         self.cell_hosts, self.server_hosts, self.cuts = cells, servers, cuts.split()
         self.handles = [MagicMock() for _ in servers]
         self.failed_attempts = 0
@@ -38,7 +35,7 @@ class Hosts(Sender):
         args = Namespace(colocate=False, rollout_external=False, cross_cell_timeout=120, check_weights=False)
         args.pipeline_model_parallel_size = 1
         run = MagicMock(**{"history.version": 1})
-        self.update = WeightUpdate(args, run, self.cells, self.pool, Pairing(1, False), self)
+        self.update = WeightUpdate(args, run, self.cells, self.pool, Pairing(1, False), lambda *sent: self.send(*sent))
 
     def engines(self):
         return [RolloutServer(n, handle, 1, n, has_failed=n in self.dropped) for n, handle in enumerate(self.handles)]
@@ -51,7 +48,7 @@ class Hosts(Sender):
         self.handles = [handle or MagicMock() for handle in self.handles]
         self.failed_attempts = 0
 
-    def send(self, version, assigned, reconnect):
+    def send(self, version, assigned):
         failed = {}
         for cell, own in assigned.items():
             hosts = {self.cell_hosts[cell.index], *(self.server_hosts[one.number] for one in own if one.handle)}
@@ -98,15 +95,14 @@ def test_an_update_that_keeps_failing_goes_on_for_four_more_hours_if_the_run_can
 
 def test_attempts_at_an_update_that_cost_a_cell_do_not_use_up_the_recovery_timeout(monkeypatch):
     """Eight senders die one after the other, each after 500 s."""
-    hosts = Hosts(
-        cells="ABCDEFGHI", servers="S", cuts=" ".join(f"{host}S" for host in "ABCDEFGH"), is_independent=False
-    )
+    hosts = Hosts(cells="ABCDEFGHI", servers="S", cuts=" ".join(f"{host}S" for host in "ABCDEFGH"))
     send = hosts.send
 
-    def send_and_die(version, assigned, reconnect):
-        checksums, failed = send(version, assigned, reconnect)
-        for cell in assigned if failed else ():
-            cell.state = State.DEAD
+    def send_and_die(version, assigned):
+        checksums, failed = send(version, assigned)
+        for cell in assigned:
+            if cell.index in failed:
+                cell.state = State.DEAD
         hosts.cells.live = [cell for cell in hosts.cells.live if cell.alive]
         return checksums, failed
 
@@ -126,11 +122,10 @@ def test_a_cell_that_reaches_no_server_stops_sending(servers, dropped):
     hosts.cells.mark_dead.assert_not_called()
 
 
-@pytest.mark.parametrize("is_independent", [True, False], ids=["slime", "miles"])
 @pytest.mark.parametrize("cells", ["A", "AB", "AAB"])
-def test_any_single_cut_costs_no_cell_and_at_most_one_server(cells, is_independent):
+def test_any_single_cut_costs_no_cell_and_at_most_one_server(cells):
     for cut in map("".join, itertools.combinations("ABCDEF", 2)):
-        hosts = Hosts(cells, "CDEF", cut, is_independent)
+        hosts = Hosts(cells, "CDEF", cut)
         hosts.update.send(0)
         assert len(hosts.dropped) <= 1 and hosts.failed_attempts <= 6, cut
         hosts.cells.mark_dead.assert_not_called()
@@ -143,11 +138,10 @@ def test_the_run_restarts_if_no_live_server_can_be_updated():
         hosts.update.send(0)
 
 
-@pytest.mark.parametrize("is_independent", [True, False], ids=["slime", "miles"])
 @pytest.mark.parametrize("connected", "ABCDEF")
-def test_the_only_cell_that_reaches_the_server_is_found_and_keeps_sending(connected, is_independent):
+def test_the_only_cell_that_reaches_the_server_is_found_and_keeps_sending(connected):
     cuts = " ".join(f"{host}S" for host in "ABCDEF" if host != connected)
-    hosts = Hosts("ABCDEF", "S", cuts, is_independent)
+    hosts = Hosts("ABCDEF", "S", cuts)
     hosts.update.send(0)
     hosts.restart()
     hosts.update.send(1)
@@ -188,7 +182,7 @@ def test_only_the_cell_that_sends_to_a_dead_server_is_interrupted_until_its_try_
 
 def test_a_cell_keeps_sending_once_the_server_that_broke_its_group_is_stopped():
     """The first cell reaches no server, and one server cannot join a broadcast with the others."""
-    hosts = Hosts(cells="AB", servers="CCD", cuts="AC AD CD", is_independent=False)
+    hosts = Hosts(cells="AB", servers="CCD", cuts="AC AD CD")
     hosts.update.send(0)
     assert hosts.dropped == [2] and hosts.failed_attempts <= 5
     hosts.failed_attempts = 0
@@ -198,7 +192,7 @@ def test_a_cell_keeps_sending_once_the_server_that_broke_its_group_is_stopped():
 
 @pytest.mark.parametrize("servers", ["CCCCDDDD", "CCCDDDDD", "CDDDDDDD", "CDCDCDCC"])
 def test_a_cut_between_two_nodes_of_servers_costs_the_smaller_one_and_two_attempts(servers):
-    hosts = Hosts(cells="A", servers=servers, cuts="CD", is_independent=False)
+    hosts = Hosts(cells="A", servers=servers, cuts="CD")
     hosts.update.send(0)
     assert len({servers[number] for number in hosts.dropped}) == 1
     assert (len(hosts.dropped), hosts.failed_attempts) == (min(map(servers.count, "CD")), 2)
@@ -208,14 +202,14 @@ def test_a_cut_between_two_nodes_of_servers_costs_the_smaller_one_and_two_attemp
 def test_a_node_that_is_cut_from_any_others_costs_at_most_one_of_them(isolated):
     others = "CDEFGH".replace(isolated, "")
     for peers in itertools.chain(*(itertools.combinations(others, count) for count in (1, 2, 3, 5))):
-        hosts = Hosts("A", "CCDDEEFFGGHH", " ".join(isolated + peer for peer in peers), is_independent=False)
+        hosts = Hosts("A", "CCDDEEFFGGHH", " ".join(isolated + peer for peer in peers))
         hosts.update.send(0)
         assert len(hosts.dropped) <= 4 and hosts.failed_attempts <= 9, peers
 
 
 @pytest.mark.parametrize("servers", ["CCC", "CCCDD", "DDDDCCC"])
 def test_two_servers_that_clash_on_one_node_cost_only_one_of_them(servers):
-    hosts = Hosts(cells="A", servers=servers, cuts="xy", is_independent=False)
+    hosts = Hosts(cells="A", servers=servers, cuts="xy")
     hosts.server_hosts = servers.replace("CC", "xy")
     hosts.update.send(0)
     assert hosts.dropped == [hosts.server_hosts.index("y")]

@@ -15,8 +15,8 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers.command import server_command
 from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS, log_acceptance
-from trainer_hooks.frameworks.servers.process import server_command
 
 PLAIN, NGRAM = (None, "uniform"), ("ngram", "gumbel")
 

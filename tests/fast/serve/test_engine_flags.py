@@ -11,7 +11,7 @@ from megatron_rollout.config.flags import ConfigError, field_values, flags_of, n
 from megatron_rollout.serve.args import make_spec, parse
 from trainer_hooks.arguments import add_engine_arguments
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.process import server_command
+from trainer_hooks.frameworks.servers.command import server_command
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.setup import rollout_config
 

@@ -14,7 +14,7 @@ from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.rank_process import _rank_environment
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.process import server_command
+from trainer_hooks.frameworks.servers.command import server_command
 
 COMMON = dict(vocab_size=129280, max_position_embeddings=32768, rms_norm_eps=1e-6, rope_theta=1e4, hidden_act="silu")
 DEEPSEEK = COMMON | dict(

@@ -25,7 +25,7 @@ from megatron_rollout.driver import external
 from megatron_rollout.driver.external import output_of, payload
 from megatron_rollout.serve.supervisor import WATCH_S
 from megatron_rollout.types import CellFailed, GenerationRequest, RolloutSpec, SamplingParams
-from trainer_hooks.frameworks.servers.process import check_backend
+from trainer_hooks.frameworks.servers.command import check_backend
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 START_S = 300.0

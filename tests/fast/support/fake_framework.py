@@ -8,7 +8,7 @@ always has one. Only `tests/hosts` has the frameworks' own options.
 import copy
 import importlib
 
-from trainer_hooks.frameworks.adapter import adapter_of, use_adapter
+from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.targets import Target, Targets
 
 
@@ -58,8 +58,8 @@ def faked(real, **changes):
     return fake
 
 
-SLIME = faked(adapter_of("slime", 0, 4))
-MILES = faked(adapter_of("miles", 0, 1))
+SLIME = faked(installed_adapter("slime"))
+MILES = faked(installed_adapter("miles"))
 ADAPTERS = {"slime": SLIME, "miles": MILES}
 
 

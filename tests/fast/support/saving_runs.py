@@ -20,16 +20,17 @@ from megatron_retention import finish_save
 from trainer_hooks import run_base
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.frameworks.checkpoints import adapters, destinations, resume, retention
-from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file, track, tracked
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver import cell_group
 from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.rank import saving, state
 from trainer_hooks.frameworks.restart import last_save
 from trainer_hooks.frameworks.settings import SETTINGS, Settings
+from trainer_hooks.frameworks.slime_0_4.early_position import with_early_position
 
 #: The optimizer steps of a rollout.
 STEPS = 2
@@ -174,7 +175,9 @@ class _Cells(cell_group.FrameworkCells):
         run.savers.append(self.saver)
         cell_group.live_groups[role] = self
 
-    def _train(self, rollout, prompts, _):
+    async_train = UpdatingCells.async_train
+
+    def train_rollout(self, rollout, prompts, _):
         run = self.run
         self._finalize_save(rollout)
         if (rollout, self.role) not in run.accepted:

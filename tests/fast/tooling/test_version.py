@@ -16,13 +16,14 @@ from packaging.version import Version
 from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.version import RELEASE
+from trainer_hooks.frameworks.servers.command import check_backend
 from trainer_hooks.frameworks.servers.interpreter import (
     check_interpreter,
     check_version,
     compare_version,
     engine_import_error,
 )
-from trainer_hooks.frameworks.servers.process import Server, check_backend
+from trainer_hooks.frameworks.servers.process import Server
 
 ROOT = Path(__file__).parents[3]
 MODULE = "plugins/megatron_rollout/version.py"

@@ -18,7 +18,6 @@ from trainer_hooks.arguments import run_point
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot
 from trainer_hooks.export import built_in, writing
 from trainer_hooks.export.cli import export
-from trainer_hooks.frameworks.checkpoints.adapters import write_for_peft
 from trainer_hooks.trainer.checkpoint_files import mapped_rank
 
 TESTS = Path(__file__).parents[2]
@@ -152,8 +151,7 @@ def test_an_adapter_gets_the_names_of_peft_or_is_refused(tmp_path):
             exported(tmp_path / "a/saved:0", tmp_path / "refused", base)
 
     torch.save(saved, file)
-    write_for_peft(file.parents[1])  # As a cell does in each save.
-    torch.testing.assert_close(load_file(file.with_suffix(".safetensors")), weights, rtol=0, atol=0)
+    shutil.copy(tmp_path / "out/adapter_model.safetensors", file.parent)  # Release 0.8.0 has saved both files.
     exported(tmp_path / "a/saved:0", tmp_path / "again", base)
     torch.testing.assert_close(load_file(tmp_path / "again/adapter_model.safetensors"), weights, rtol=0, atol=0)
 

@@ -30,7 +30,6 @@ def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, error=Non
     manager = ManagerWithoutSpares([(RecordingEngine(tmp_path / str(number)), 1, number) for number in range(2)])
     with cells.cells_of(dense, tmp_path, *options, manager=manager, **layout) as (group,):
         group.update_weights()
-    assert manager.probes == 1, "the generation probe kills an SGLang that a failed attempt has left paused"
     events = read_events(tmp_path / "events.jsonl")
     pushes = [(e["trainer_cell"], e["rollout_cell"], e["ok"]) for e in events if e.kind == "refit"]
     return pushes, [(event["side"], event["cell"]) for event in events if event.kind == "cell_dead"]

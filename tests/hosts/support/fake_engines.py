@@ -37,12 +37,9 @@ class RecordingEngine(Engine):
 
 
 class ManagerWithoutSpares(Manager):
-    """Reports dead engines and fails to restart them. `probes` counts the checks that would ask engines to generate."""
+    """Reports dead engines and fails to restart them."""
 
-    probes = 0
-
-    def prepare_update(self, rollout_id, paused, wait_for_all):
-        self.probes += not paused
+    def prepare_update(self, rollout_id, wait_for_all):
         self.find_deaths()
 
     def find_deaths(self):

@@ -128,8 +128,7 @@ Of `coding_agent_rl` and `verifiers`, only the clients of the server run."""
 [`--skip-zero-advantages`](training_step.md#skip-those-samples-in-every-rollout),
 but a model that a bridge builds, as with LoRA, is checked again when it has loaded, and may then be rejected.
 """
-    omissions = f""",
-and the old-logprob pass ("old") in **{lean[Work.OLD_LOGPROBS]}**, not counting those in which the framework already does.
+    omissions = f""".
 With cells, it omits the samples whose advantage is zero ("zeros") in **{lean[Work.ZEROS]}**.
 Its column also names the options for which it keeps a pass. The next column has the usual reasons for keeping the zeros."""
     if is_recorded:
@@ -251,7 +250,7 @@ def _exact_column(example):
 
 
 def _lean_column(needs):
-    names = {Work.REFERENCE: "reference", Work.OLD_LOGPROBS: "old", Work.ZEROS: "zeros"}
+    names = {Work.REFERENCE: "reference", Work.ZEROS: "zeros"}
     kept = [f"keeps {names[work]}: {', '.join(why)}" for work, why in needs.items() if why and work is not Work.ZEROS]
     return "; ".join([", ".join(map(names.get, omitted(needs))) or "nothing", *kept])
 

@@ -4,7 +4,7 @@ Start with `resume.choose_start`, which decides what a launch loads, and `destin
 write. Both also apply without cells. `retention.py` decides what a run may then delete or overwrite.
 
 Most modules run in the driver. `record.py`, `background.py` and `loading.py` run in the train actors, and
-`data_position.py` and `open_samples.py` in the rollout manager. `optimizer_options.py` has a part for the train actors.
+`open_samples.py` where the rollout function does. `optimizer_options.py` has a part for the train actors.
 
 Terms:
     driver: One launch of the training script. A run is the sequence of drivers that share an event log.

@@ -76,17 +76,6 @@ def state_file(checkpoint: Path, rank: int) -> Path:
     return checkpoint / "trainer_state" / f"rank{rank}.pt"
 
 
-def write_for_peft(checkpoint: Path) -> None:
-    """Copy Miles' file for PEFT into the one that PEFT prefers, under names that it does not ignore."""
-    import torch
-    from safetensors.torch import save
-
-    if (file := checkpoint / "adapter/adapter_model.bin").exists():  # Miles only warns if its bridge fails.
-        tensors = torch.load(file, weights_only=True)
-        named = {PEFT_PREFIX + name.removeprefix(PEFT_PREFIX): tensors[name].contiguous().clone() for name in tensors}
-        file.with_suffix(".safetensors").write_bytes(save(named, {"format": "pt"}))
-
-
 def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str], **checksums: object) -> None:
     """Complete a checkpoint whose other files are all written. `checksums` are the entries `files` and `base`."""
     manifest = Manifest(

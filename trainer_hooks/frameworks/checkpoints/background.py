@@ -115,8 +115,7 @@ def shards_of(state: object, path: str = "") -> Iterator[tuple[str, Any]]:
 
 def _queue() -> Any:
     """Return Megatron's queue of asynchronous saves."""
-    module = importlib.import_module("megatron.training.async_utils")
-    return getattr(module, "_get_async_calls_queue", lambda: module._async_calls_queue)()
+    return importlib.import_module("megatron.training.async_utils")._get_async_calls_queue()
 
 
 def _writer_is_forked() -> bool:

@@ -6,9 +6,10 @@ import contextlib
 import functools
 import logging
 import threading
+import time
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import ray
@@ -25,7 +26,6 @@ from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch, ManagerWatch
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
-from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
 from trainer_hooks.frameworks.servers.states import EXIT_S, START_FAILED
 from trainer_hooks.frameworks.timeouts import command_limit
@@ -253,19 +253,19 @@ class ServerPool:
     def _gpu_spans(self) -> list[tuple[int, int]]:
         return [(self._first_slot + server.gpu_offset, server.gpu_count) for server in self.engines()]
 
-    def repair(self, rollout_id: int, paused: bool = False, wait_for_all: bool = False) -> None:
+    def repair(self, rollout_id: int) -> None:
         """Prepare the servers for a weight update: remove dead ones and add ready replacements.
 
-        See `ServerControl.prepare_update`. `--on-cell-failure wait` implies `wait_for_all`.
+        See `ServerControl.prepare_update`. With `--on-cell-failure wait`, this waits for all replacements.
 
         Raises:
             KeyboardInterrupt: A stop has ended the wait for a replacement, also in another thread than the main one.
         """
-        wait_for_all = wait_for_all or self._args.on_cell_failure == "wait"
+        wait_for_all = self._args.on_cell_failure == "wait"
         self._follow_hardware(force=True)
         self.log_events()
         ended = threading.Event()
-        prepared = Background(ended.set)(lambda: self.control.prepare_update(rollout_id, paused, wait_for_all))
+        prepared = Background(ended.set)(lambda: self.control.prepare_update(rollout_id, wait_for_all))
         try:
             while not ended.wait(_POLL_S):
                 if listener.cause:  # No tensor is under way, so the cells can save at once.
@@ -297,7 +297,7 @@ class ServerPool:
         The failure of an external server is raised, because it cannot be restarted.
         """
         calls = {engine.number: start(engine.handle) for engine in engines if engine.handle is not None}
-        return self._drop_all(failures(calls, timeout_s))
+        return self._drop_all(_failures(calls, timeout_s))
 
     def command(self, engines: Iterable[RolloutServer], name: str) -> Exception | None:
         """Call the method `name` on the live `engines`, as `call` does, with a timeout adapted to its earlier calls."""
@@ -318,3 +318,13 @@ class ServerPool:
         if view(self._args).rollout_external:
             raise RuntimeError(f"external engine {number} failed; restart it: {first_line(error)}") from error
         self.control.drop(number, first_line(error))
+
+
+def _failures[K](calls: Mapping[K, object], timeout_s: float) -> Iterator[tuple[K, Exception]]:
+    """Wait up to `timeout_s` in total for Ray calls, and yield the key and error of each that fails or times out."""
+    deadline = time.monotonic() + timeout_s
+    for key, call in calls.items():
+        try:
+            ray.get(call, timeout=max(0.1, deadline - time.monotonic()))
+        except ray.exceptions.RayError as error:
+            yield key, error

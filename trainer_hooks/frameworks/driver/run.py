@@ -27,7 +27,6 @@ from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
-from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.phases import timed
@@ -78,8 +77,8 @@ class Run(RunBase[TrainGroup]):
         self.accepted: set[tuple[int, str]] = set()
         # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.
         self.may_start: dict[str, threading.Event] = defaultdict(threading.Event)
-        #: The servers, once they have been sent weights.
-        self.pool: ServerPool | None = None
+        #: Where we supervise the servers ourselves, their `ServerPool`, once they have been sent weights.
+        self.pool: Any = None
         #: Held while the trainers work for the training script or send an emergency weight update. The actor and the
         #: critic share this lock, as they share their GPUs.
         self.trainers = threading.RLock()

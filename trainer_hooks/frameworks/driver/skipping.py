@@ -80,8 +80,8 @@ class Omissions:
 
     def has_omitted(self, batch: Batch) -> bool:
         """Return whether --lean-steps omits any work of a marked batch."""
-        omits_passes = any(work is not Work.ZEROS for work in self._omittable_by_options())
-        return IS_LEAN in batch and (omits_passes or (self._skips_if_lean and SKIPPED in batch))
+        omits_pass = Work.REFERENCE in self._omittable_by_options()
+        return IS_LEAN in batch and (omits_pass or (self._skips_if_lean and SKIPPED in batch))
 
     def tokens_if_complete(self, batch: Batch, steps: Sequence[Sequence[int]]) -> int:
         """Return the number of tokens that a complete rollout would train of a marked batch."""

@@ -47,7 +47,6 @@ class StepSavings:
         lean_share = 1 - 1 / COMPLETE_EVERY
         skipped_share = zero_share * (Work.ZEROS in self._omittable)
         idle_s = times.reference_s * (Work.REFERENCE in self._omittable)
-        idle_s += times.old_logprobs_s * (Work.OLD_LOGPROBS in self._omittable)
         omitted_s = idle_s + skipped_share * (times.passes_s - idle_s)
         names = [
             f"{work.value}{f' ({zero_share:.0%} of the tokens)' * (work is Work.ZEROS)}" for work in self._omittable

@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import ray
+
 from trainer_hooks.events.log import Event, EventLog
 from trainer_hooks.events.metrics_file import MetricsWriter
 from trainer_hooks.events.run_health import RunHealth
@@ -19,7 +21,6 @@ from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.phases import PHASES, TRAINER_TIMES
 from trainer_hooks.frameworks.server_status import ServerStatus
-from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.samples.zero_advantages import SHARE, StepTimes
 
 logger = logging.getLogger(__name__)
@@ -114,5 +115,9 @@ class RunTracker:
 def finish_wandb_on_ranks(group: RoleTrainer, timeout_s: float = _FINISH_S) -> None:
     """Let the live ranks flush their W&B runs before they are killed. A failure only gives a warning."""
     calls = [actor.finish_wandb.remote() for cell in group.live for actor in cell.actors]
-    if errors := dict(failures(dict(enumerate(calls)), timeout_s)):
-        logger.warning("W&B may lack the last metrics of the %s: %s", group.role, errors[min(errors)])
+    deadline = time.monotonic() + timeout_s
+    for call in calls:
+        try:
+            ray.get(call, timeout=max(0.1, deadline - time.monotonic()))
+        except ray.exceptions.RayError as error:
+            logger.warning("W&B may lack the last metrics of the %s: %s", group.role, error)

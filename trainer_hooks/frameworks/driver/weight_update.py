@@ -1,4 +1,4 @@
-"""A weight update from trainer cells to supervised servers, for slime and Miles alike. A `Sender` moves the tensors."""
+"""A weight update from trainer cells to supervised servers. A `Sender` moves the tensors."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from trainer_hooks.frameworks.driver.update_probes import find_misfits, try_alon
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
-from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
+from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
 from trainer_hooks.frameworks.servers.control import RolloutServer
 
 logger = logging.getLogger(__name__)
@@ -46,25 +46,11 @@ LEAVE_BROADCAST_S = 150.0
 type Assignment = Mapping[Cell, Sequence[RolloutServer]]
 #: By cell, each rank's checksums of what it has sent, if it computes any, and the errors.
 type Sent = tuple[Mapping[int, Sequence[Any]], dict[int, Exception]]
-
-
-class Sender:
-    """The framework-specific part of a weight update, which sends the tensors."""
-
-    #: The name of its process group with the servers. Without colocation, each pipeline stage adds a suffix.
-    group_name: str
-    #: Whether each cell can update any servers on its own. Otherwise all cells reconnect together, only the first one
-    #: sends unless they are colocated, and a colocated server cannot be left out.
-    is_independent: bool
-    #: Whether an update that has failed can be repeated without a restart of the run.
-    can_retry = True
-
-    def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
-        """Send the weights as `version + 1` from all these cells in parallel, and leave the servers paused."""
-        raise NotImplementedError
-
-    def check_retry(self, cells: Iterable[Cell], error: Exception) -> None:
-        """Raise an exception if the weight update must not be retried after it has failed on these cells."""
+#: `send(version, assigned)` sends the weights as `version + 1` from those cells in parallel, and leaves the servers paused.
+#: A cell reconnects by itself if its servers have changed.
+type Sender = Callable[[int, Assignment], Sent]
+#: The name of a cell's process group with its servers. Without colocation, each pipeline stage adds a suffix.
+_GROUP = "slime"
 
 
 def repeat_update(
@@ -78,8 +64,7 @@ def repeat_update(
     """Retry a weight update until it succeeds. Raise RuntimeError if it keeps failing and no culprit can be removed.
 
     Args:
-        send: Makes one attempt, and returns its error or None. Its argument says whether an earlier attempt may have
-            left servers paused.
+        send: Makes one attempt, and returns its error or None. Its argument says whether this is a repetition.
         has_died: Returns whether a death explains the last failure. A restart budget must bound how often that happens.
         isolate: Removes the cell or server that keeps failing, and returns whether it found one.
         what: Names the update in messages.
@@ -148,7 +133,7 @@ class WeightUpdate:
         self._has_lost_a_sender = False
         self._interrupted: set[Cell] = set()
         pool.on_outage = self._release_senders
-        if sender.can_retry and not view(args).rollout_external:
+        if not view(args).rollout_external:
             cells.pace.interrupt_update = self._interrupt
 
     def _release_senders(self) -> None:
@@ -194,8 +179,8 @@ class WeightUpdate:
         self._failed_senders.clear()
         self._recovery.reset()
         try:
-            try_once, what = functools.partial(self._try, rollout_id), f"weight version {self.version + 1}"
-            repeat_update(try_once, self._has_died, self._isolate, what, tries=_UNEXPLAINED)
+            what = f"weight version {self.version + 1}"
+            repeat_update(lambda _: self._try(rollout_id), self._has_died, self._isolate, what, tries=_UNEXPLAINED)
         except BaseException:
             self.version = before
             raise
@@ -203,12 +188,9 @@ class WeightUpdate:
         self._cells.version = self.version = self.version + 1
         self._pool.end_update(self.version)
 
-    def _try(self, rollout_id: int, paused: bool) -> Exception | None:
-        needs_all = view(self._args).colocate and not self._sender.is_independent
+    def _try(self, rollout_id: int) -> Exception | None:
         with self._recovery.paused():
-            self._pool.repair(rollout_id, paused, wait_for_all=needs_all)
-        if needs_all and self._pool.given_up:
-            raise NoLiveEngines(f"colocated rollout servers have used up their restarts: {self._pool.given_up}")
+            self._pool.repair(rollout_id)
         self._senders = ()
         while not self._senders:
             with self._recovery.paused():
@@ -216,8 +198,6 @@ class WeightUpdate:
             self._senders = self._cells.live
         self._failing = {}
         servers = self._pool.engines()
-        if needs_all and self._pool.has_lost_a_server():
-            return RuntimeError("a colocated server has died")
         self._recovery.begin_attempt()
         if (error := self._send_to(self._senders, servers)) is not None:
             self._recovery.note_failure(first_line(error), has_death=not all(cell.alive for cell in self._senders))
@@ -225,14 +205,13 @@ class WeightUpdate:
 
     def _send_to(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
         """Make one attempt, and return its first error. A retry involves only cells that failed or whose servers changed."""
-        all_send = self._sender.is_independent or view(self._args).colocate
-        assigned = self._assign(cells if all_send else self._trusted(cells)[:1], servers)
-        changed = self._note_connections({cell: assigned.get(cell, ()) for cell in cells})
-        if changed and (error := self._disconnect(changed, [s for cell in changed for s in assigned.get(cell, ())])):
+        assigned = self._assign(cells, servers)
+        changed = self._note_connections(assigned)
+        if changed and (error := self._disconnect(changed, [s for cell in changed for s in assigned[cell]])):
             self._connections.update(dict.fromkeys(cell.index for cell in changed))
             return error
         due = {cell: cell_servers for cell, cell_servers in assigned.items() if cell not in self._done}
-        self._errors = failed = self._send(due, reconnect=changed is None or bool(changed))
+        self._errors = failed = self._send(due)
         self._done.update(cell for cell in due if cell.index not in failed)
         numbers = {cell: _live_numbers(cell_servers) for cell, cell_servers in due.items() if cell.index in failed}
         self._failing = {
@@ -274,8 +253,8 @@ class WeightUpdate:
     def _is_on(self, cell: Cell, server: RolloutServer) -> bool:
         return self._seen_from(cell, server).gpu_offset < self._pairing.cell_size
 
-    def _note_connections(self, assigned: Assignment) -> list[Cell] | None:
-        """Record each cell's servers, and return the cells that must reconnect, or None in a run's first update."""
+    def _note_connections(self, assigned: Assignment) -> list[Cell]:
+        """Record each cell's servers, and return the cells that must first leave their earlier process group."""
         current = {
             cell.index: [
                 (cell.incarnation, server.handle._actor_id.hex()) for server in servers if server.handle is not None
@@ -285,11 +264,9 @@ class WeightUpdate:
         # External servers outlive a driver, and may still be in the previous one's groups.
         is_first = not self._connections and self._run.is_first_launch
         changed = [cell for cell in assigned if current[cell.index] != self._connections.get(cell.index)]
-        if changed and not self._sender.is_independent:
-            changed = list(assigned)
         self._connections.update(current)
         self._done.difference_update(changed)
-        return None if is_first else changed
+        return [] if is_first else changed
 
     def _disconnect(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
         """Destroy the cells' and servers' ends of their process groups, and stop the servers that do not answer.
@@ -302,18 +279,17 @@ class WeightUpdate:
         if self._has_lost_a_sender and not (wants_megatron(self._args) or view(self._args).rollout_external):
             limit_s = probe_limit_s(self._args.cross_cell_timeout)  # SGLang never abandons a broadcast.
         ranks = [actor.leave_engines.remote() for cell in cells for actor in cell.actors]
-        name = self._sender.group_name
         stages = range(view(self._args).pipeline_model_parallel_size)
-        names = [name] if view(self._args).colocate else [f"{name}-pp_{stage}" for stage in stages]
+        names = [_GROUP] if view(self._args).colocate else [f"{_GROUP}-pp_{stage}" for stage in stages]
         error = self._pool.call(servers, lambda one: list(map(one.destroy_weights_update_group.remote, names)), limit_s)
         ray.wait(ranks, num_returns=len(ranks), timeout=limit_s)
         return error
 
-    def _send(self, assigned: Assignment, reconnect: bool) -> dict[int, Exception]:
+    def _send(self, assigned: Assignment) -> dict[int, Exception]:
         self._interrupted = set()
         self._sending = assigned
         try:
-            checksums, failed = self._sender.send(self.version, assigned, reconnect)
+            checksums, failed = self._sender(self.version, assigned)
         finally:
             self._sending = {}
         # A cell whose connection to the driver has broken goes on sending.
@@ -336,8 +312,6 @@ class WeightUpdate:
                 cell.has_failed_to_send &= not _live_numbers(servers)
                 self._updated |= dict.fromkeys(_live_numbers(servers), cell)
             self._log(cell.index, servers, checksums.get(cell.index), failed.get(cell.index))
-        if failed:
-            self._sender.check_retry(assigned, next(iter(failed.values())))
         return failed
 
     def _log(
@@ -492,6 +466,5 @@ class WeightUpdate:
         if error := self._disconnect(self._cells.live, servers):
             return error
         chosen = [server for server in servers if server.number in numbers or self._is_on(sender, server)]
-        if self._sender.is_independent:
-            chosen = [server if server.number in numbers else replace(server, handle=None) for server in chosen]
-        return self._send(self._assign([sender], chosen), reconnect=True).get(sender.index)
+        chosen = [server if server.number in numbers else replace(server, handle=None) for server in chosen]
+        return self._send(self._assign([sender], chosen)).get(sender.index)

@@ -21,8 +21,6 @@ def _problems(args: Namespace) -> Iterator[str]:
     if args.max_rollouts_ahead < 0:
         yield "it must be 0 or more"
     options = view(args)
-    if options.update_weights_interval < 1:
-        yield "it needs --update-weights-interval 1"
     if options.rollout_function_path not in adapter().rollout_functions:
         yield f"it replaces {options.rollout_function_path}; choose one"
     if script_is_asynchronous():
@@ -39,7 +37,7 @@ def use_rollouts_ahead(args: Namespace) -> None:
         return
     settings = Settings(args)
     args.rollout_function_path = f"{ahead.__name__}.generate_rollout"
-    if options.use_tis and adapter().accepts_tis_function(args):
+    if options.use_tis and not args.use_score_centering:  # That loss needs one of slime's own functions.
         settings.given_tis_function_path = (
             options.custom_tis_function_path or f"{adapter().tis_module}.vanilla_tis_function"
         )

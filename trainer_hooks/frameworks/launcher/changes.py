@@ -51,6 +51,8 @@ def _described(options: Mapping[str, Any]) -> dict[str, str]:
         ignored |= {name for name in options if name.startswith("critic_")}
     compared = without_credentials({name: value for name, value in options.items() if name not in ignored})
     by_flag = {f"--{name.replace('_', '-')}": str(value) for name, value in compared.items() if _is_plain(value)}
+    # The plugin's own functions are no choice of the user, and have other paths in other releases.
+    by_flag = {flag: text for flag, text in by_flag.items() if not text.startswith("trainer_hooks.frameworks.")}
     return without_credentials(by_flag)  # A save does that to the record too, in which even "None" is a value.
 
 

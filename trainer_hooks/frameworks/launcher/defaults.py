@@ -70,8 +70,8 @@ def choose_low_memory_logprobs(installed: Installed, args: Namespace) -> str:
         return ""
     if reason := _why_no_default(args, LOW_MEMORY) or installed.obstacle(Feature.LOW_MEMORY):
         return reason
-    if reason := installed.adapter.against_low_memory_default:
-        return reason
+    if installed.adapter.has_fused_logprobs:
+        return f"the framework's fused logprobs have not run on a GPU with the plugin, and need {LOW_MEMORY}"
     if args.true_on_policy:
         return "--true-on-policy computes the logprobs"
     roles = options_by_role(args).values()

@@ -1,19 +1,18 @@
-"""What the adapters share to put our classes and our launcher in the place of the framework's."""
+"""Put our classes and our launcher in the place of slime's."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 from megatron_rollout.config.flags import ConfigError
-from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.patches import Original, patch, wrapper_of
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.imported_names import replace_everywhere
+from trainer_hooks.frameworks.launcher.usage import SUBMIT
 from trainer_hooks.frameworks.targets import Target
-
-SUBMIT = "ray job submit"
 
 
 def submit_by_shell(target: Target, options: str) -> None:
@@ -21,8 +20,6 @@ def submit_by_shell(target: Target, options: str) -> None:
 
     `options` are appended to the job's command line.
     """
-
-    framework = adapter().package
 
     @target.wrapper()
     def exec_command(original: Original, command: str, *given: object, **named: object) -> Any:
@@ -32,12 +29,23 @@ def submit_by_shell(target: Target, options: str) -> None:
             if not python:
                 raise ConfigError(
                     [
-                        f"the plugin cannot add its launcher to the job, because {framework}'s `ray job submit` does not "
+                        "the plugin cannot add its launcher to the job, because slime's `ray job submit` does not "
                         "run `python3 SCRIPT`; use a version that docs/compatibility.md lists"
                     ]
                 )
-            command = f"{job}{python}-m trainer_hooks.{framework} {script} {options}"
+            command = f"{job}{python}-m trainer_hooks.slime {script} {options}"
         return original(command, *given, **named)
+
+
+def replace_everywhere(owner: ModuleType, name: str, replacement: object) -> None:
+    """Replace an attribute of `owner`, also in the framework's modules and the script that have already imported it."""
+    original = getattr(owner, name)
+    packages = owner.__name__.partition(".")[0], "__main__"
+    for path, module in list(sys.modules.items()):
+        if module is owner or path.partition(".")[0] in packages:
+            for alias, value in list(getattr(module, "__dict__", {}).items()):
+                if value is original:
+                    patch(module, alias, replacement, reason="A module may have imported a replaced name.")
 
 
 def derive_actor(target: Target, derive: Callable[[type], type]) -> None:

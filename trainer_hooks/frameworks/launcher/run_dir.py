@@ -23,7 +23,6 @@ from megatron_rollout.config.flags import ConfigError, raise_if
 from trainer_hooks.arguments import RunPoint, run_point
 from trainer_hooks.events.heartbeat import keeps_beating
 from trainer_hooks.failures import needed_directory
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import load_options
 from trainer_hooks.frameworks.checkpoints.branches import checkpoints_in
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, tracked, tracker_of
@@ -172,7 +171,7 @@ def _expand_run_dir(given: argparse.Namespace, command: Command) -> None:
         name = "hf/{rollout_id}" if "{" in _last(given.save_hf) else single
         words += ["--save-hf", os.path.abspath(f"{directory}/{name}")]
     words += [] if output_dir else ["--output-dir", directory]
-    words += [] if given.num_trainer_cells or adapter().asks_for_cells(words) else [CELLS, "1"]
+    words += [] if given.num_trainer_cells else [CELLS, "1"]
     sys.argv[1:] = words
 
 

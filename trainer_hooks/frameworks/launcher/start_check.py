@@ -1,4 +1,4 @@
-"""Verify in the driver, before the first rollout, that the framework has started our servers and our trainer cells.
+"""Verify in the driver, before the first rollout, that slime has started our servers and our trainer cells.
 
 A patch can apply and still miss, for example if a fork builds its actors from another name. So this check uses none of the
 classes that we substitute. It asks the framework's router for its workers, and those for their backend.
@@ -6,10 +6,8 @@ classes that we substitute. It asks the framework's router for its workers, and 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
-import inspect
 import logging
 import time
 from argparse import Namespace
@@ -22,10 +20,10 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.distributed.ports import base_url
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.imported_names import replace_everywhere
+from trainer_hooks.frameworks.launcher.framework_classes import replace_everywhere
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.targets import Feature
+from trainer_hooks.frameworks.targets import Feature, Target
 
 logger = logging.getLogger(__name__)
 
@@ -44,9 +42,8 @@ class StartCheck:
         self._timeout_s = args.cell_start_timeout
         self._has_run = False
 
-    def install(self) -> None:
-        """Run the check after the framework's function that completes the start."""
-        target = self._installed.adapter.targets.complete_start
+    def install(self, target: Target) -> None:
+        """Run the check after `target`, the function that completes the start."""
         original = target.get()
 
         def checked(*given: object, **named: object) -> Any:
@@ -54,14 +51,7 @@ class StartCheck:
             self._verify([*given, *named.values()], result)
             return result
 
-        async def checked_coroutine(*given: object, **named: object) -> Any:
-            result = await original(*given, **named)
-            if not self._has_run:
-                await asyncio.to_thread(self._verify, [*given, *named.values()], result)
-            return result
-
-        wrapper = checked_coroutine if inspect.iscoroutinefunction(original) else checked
-        replace_everywhere(target.owner, target.name, functools.wraps(original)(wrapper))
+        replace_everywhere(target.owner, target.name, functools.wraps(original)(checked))
 
     def warn_if_skipped(self) -> None:
         """Warn at the script's end if it has never called that function."""
@@ -132,9 +122,7 @@ def _router_addresses(manager: Any) -> list[tuple[str | None, int | None]]:
 
 
 def _workers(client: httpx.Client, router: str) -> list[str]:
-    """Return the URLs that a router lists, or none if it does not answer. Miles' own router has only the first route."""
-    with contextlib.suppress(httpx.HTTPError, ValueError, KeyError):
-        return list(client.get(f"{router}/list_workers").raise_for_status().json()["urls"])
+    """Return the URLs that a router lists, or none if it does not answer."""
     with contextlib.suppress(httpx.HTTPError, ValueError, KeyError):
         workers = client.get(f"{router}/workers").raise_for_status().json()["workers"]
         return [worker["url"].partition("@")[0] for worker in workers]  # With attention DP, it lists URL@RANK.

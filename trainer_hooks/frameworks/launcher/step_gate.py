@@ -40,8 +40,8 @@ _ZEROS = (
     "the others"
 )
 _PASSES = (
-    "the reference model's logprobs reach the gradient only through --kl-coef and --kl-loss-coef, and omitting the "
-    "passes for reference and old logprobs changes no other state"
+    "the reference model's logprobs reach the gradient only through --kl-coef and --kl-loss-coef, and omitting their "
+    "pass changes no other state"
 )
 
 

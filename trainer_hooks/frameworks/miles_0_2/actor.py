@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.miles_0_2.hooks import plain, rank_options
 from trainer_hooks.frameworks.miles_0_2.lora.checkpoints import AdapterSaves
 from trainer_hooks.frameworks.miles_0_2.offloading import RestoringRank
 from trainer_hooks.frameworks.miles_0_2.progress import report_progress
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.rank.saving import options_off
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 
@@ -77,15 +77,15 @@ class LoggedRank(MilesSaves, RestoringRank):
         isolate_writer()
         load_chosen_checkpoint()
         self.wrap_saves()
-        self._tracker = RankTracker(WorkerTargets.log.get())
+        self._tracker = RankTracker(MilesTargets.log.get())
 
-        @WorkerTargets.save_checkpoint.wrapper()
+        @MilesTargets.save_checkpoint.wrapper()
         def save_unless_complete(original: Original, *arguments: object, **options: object) -> None:
             """Never overwrite a complete checkpoint. Miles also heals a cell through this function."""
             if options.get("non_persistent_ckpt") or not self.keeps_checkpoint:
                 original(*arguments, **options)
 
-        @WorkerTargets.log.wrapper()
+        @MilesTargets.log.wrapper()
         def log_and_keep(original: Original, args: object, metrics: dict[str, float], step_key: str) -> None:
             """Keep the metrics for `metrics.jsonl`."""
             self._tracker.record(self._last_rollout_id, metrics, step_key)

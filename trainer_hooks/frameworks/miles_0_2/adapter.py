@@ -17,17 +17,14 @@ from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.miles_0_2.faults import FAULTS
 from trainer_hooks.frameworks.miles_0_2.options import problems_with
 from trainer_hooks.frameworks.miles_0_2.rules import RULES
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.targets import Feature
 
 logger = logging.getLogger(__name__)
 
 
 class MilesAdapter(Adapter):
-    """What Miles v0.2.1 shares with v0.1.0."""
-
     package = "miles"
     absent_options: Mapping[str, object] = dict.fromkeys(
         (
@@ -44,13 +41,25 @@ class MilesAdapter(Adapter):
         "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn",
     )
     data_sources = ("miles.rollout.data_source.",)
-    has_critic_options = True
-    against_low_memory_default = f"in Miles, they have not run on a GPU and need {LOW_MEMORY}"
-
-    def absent_option(self, args: object, name: str) -> object:
-        """A run with another training backend, such as FSDP, has none of Megatron's options."""
-        is_megatron = vars(args).get("train_backend", "megatron") == "megatron"
-        return super().absent_option(args, name) if is_megatron else None
+    release = "Miles v0.2.1"
+    tested_commits = ("cacb3cc0c2837ad42cfec4e327e8d39a51050b24",)
+    evaluates_last_rollout = True
+    saved_marks = ("backend_name", "ft_components")  # Miles v0.1.0 has saved the second.
+    saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
+    export_hook = f"{__package__}.export.stage_exports"
+    targets = MilesTargets
+    rules = RULES
+    faults = FAULTS
+    refusals = {
+        Feature.AHEAD: "Miles v0.2.1 has its own way to run ahead, which is train_async.py with --fully-async",
+        Feature.OPEN_SAMPLES: "Miles v0.2.1 gets its data source with the hooks",
+    }
+    derived_options = ("run_uuid", "requested_load", "api_server_port", "save_debug_event_data")
+    has_fused_logprobs = True
+    saves_idle_actor = True
+    tis_module = "miles.backends.training_utils.loss.hub.corrections"
+    position_file = "rollout/{}/data_source/state.pt"
+    omits_zero_advantages = True
 
     def role_options(self, args: Namespace, role: str) -> Namespace:
         if role == "critic":
@@ -74,32 +83,6 @@ class MilesAdapter(Adapter):
                 "the colocated run's load, leave out --rollout-num-gpus."
             )
 
-    def has_own_router(self, args: Namespace) -> bool:
-        router = view(args)["router"]  # v0.2.1 stores --use-miles-router as `--router miles`.
-        return bool(view(args)["use_miles_router"]) or getattr(router, "value", router) == "miles"
-
-
-class _WorkerAdapter(MilesAdapter):
-    release = "Miles v0.2.1"
-    tested_commits = ("cacb3cc0c2837ad42cfec4e327e8d39a51050b24",)
-    evaluates_last_rollout = True
-    saved_mark = "backend_name ft_components"  # Miles v0.1.0 has saved the second.
-    saved_base_option = "tokenizer_model"  # Miles sets it to --hf-checkpoint, which is no option of Megatron.
-    targets = WorkerTargets
-    rules = RULES
-    faults = FAULTS
-    refusals = {
-        Feature.AHEAD: "Miles v0.2.1 has its own way to run ahead, which is train_async.py with --fully-async",
-        Feature.OPEN_SAMPLES: "Miles v0.2.1 gets its data source with the hooks",
-        Feature.START_CHECK: "the driver checks each worker as it calls it",
-    }
-    derived_options = ("run_uuid", "requested_load", "api_server_port", "save_debug_event_data")
-    has_fused_logprobs = True
-    saves_idle_actor = True
-    tis_module = "miles.backends.training_utils.loss.hub.corrections"
-    position_file = "rollout/{}/data_source/state.pt"
-    omits_zero_advantages = True
-
     def read(self, parse: Callable[[], Any]) -> tuple[Namespace, object]:
         from trainer_hooks.frameworks.miles_0_2.configuration import read
 
@@ -116,20 +99,22 @@ class _WorkerAdapter(MilesAdapter):
         for options in (vars(args).get("backend"), hooks and hooks.rank_options):
             if options is not None and hasattr(options, name):
                 return getattr(options, name)
-        return super().absent_option(args, name)
+        # A run with another training backend, such as FSDP, has none of Megatron's options.
+        is_megatron = vars(args).get("train_backend", "megatron") == "megatron"
+        return super().absent_option(args, name) if is_megatron else None
 
     def submit(self, options: str) -> None:
-        @WorkerTargets.execute_train.wrapper()
+        @MilesTargets.execute_train.wrapper()
         def execute_train(
             original: Original, backend: object, train_args: str, *given: object, **named: object
         ) -> None:
             """Append the plugin's options."""
             original(backend, f"{train_args} {options}", *given, **named)
 
-        @WorkerTargets.submit_job.wrapper()
+        @MilesTargets.submit_job.wrapper()
         def submit_launcher(original: Original, backend: object, *, request: Any, **named: object) -> None:
             """Make launch scripts submit the launcher."""
-            target = WorkerTargets.model_options
+            target = MilesTargets.model_options
             model = target.get()
             script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
             reason = "Miles quotes the script as one word, so the launcher's name goes before the model options."
@@ -149,7 +134,8 @@ class _WorkerAdapter(MilesAdapter):
 
     def rollout_problems(self, args: Namespace) -> list[str]:
         problems = problems_with(args, lambda args: args.sglang.models)
-        if token_of(args) and self.has_own_router(args):
+        router = view(args)["router"]  # Miles stores --use-miles-router as `--router miles`.
+        if token_of(args) and (view(args)["use_miles_router"] or getattr(router, "value", router) == "miles"):
             problems.append("--rollout-http-token: Miles' own router would lend it to every caller; leave it out")
         return problems
 
@@ -169,9 +155,5 @@ class _WorkerAdapter(MilesAdapter):
         ids, offsets = zip(*(mask._as_tensors() for mask in masks), strict=True)
         return {**arguments, "rollout_sampling_mask": None, "top_p_token_ids": ids, "top_p_token_offsets": offsets}
 
-    def has_old_logprob_pass(self, args: Namespace) -> bool:
-        """Miles omits that pass itself wherever it can."""
-        return False
 
-
-ADAPTER = _WorkerAdapter()
+ADAPTER = MilesAdapter()

@@ -17,7 +17,7 @@ from miles.utils.async_utils import wait_futures
 from torch import Tensor
 
 from megatron_rollout.patches import patched
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 
 #: The name of the process group in which a colocated trainer broadcasts to servers on other GPUs.
 _REMOTE_GROUP = "miles"
@@ -105,4 +105,4 @@ class ColocatedAndRemoteServers(cuda_ipc.UpdateWeightFromTensor):
 def reach_remote_servers(args: object) -> None:
     """Make this train actor use `ColocatedAndRemoteServers`. Miles' hook for a protocol excludes --colocate."""
     path = f"{__name__}.{ColocatedAndRemoteServers.__name__}"
-    WorkerTargets.colocated_protocol.replace(path, reason="Pause the servers on other GPUs, and set their version.")
+    MilesTargets.colocated_protocol.replace(path, reason="Pause the servers on other GPUs, and set their version.")

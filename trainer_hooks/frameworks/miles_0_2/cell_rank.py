@@ -25,7 +25,7 @@ from trainer_hooks.frameworks.miles_0_2.actor import MilesSaves
 from trainer_hooks.frameworks.miles_0_2.broadcast import reach_remote_servers
 from trainer_hooks.frameworks.miles_0_2.lora.cells import AdapterCell
 from trainer_hooks.frameworks.miles_0_2.offloading import RestoringRank
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
@@ -42,17 +42,17 @@ _CELL_OPTIONS = (
 
 def _extend_over_cells(rank: FrameworkRank) -> None:
     """Patch what Miles reads or reduces for its whole data-parallel group, beside the gradients."""
-    groups, group = WorkerTargets.metric_groups.get(), WorkerTargets.whitening_group.get()
+    groups, group = MilesTargets.metric_groups.get(), MilesTargets.whitening_group.get()
     rollout_metrics = RolloutMetrics(rank)
 
-    @WorkerTargets.read_shard.wrapper()
+    @MilesTargets.read_shard.wrapper()
     def load_shard(original: Original, args: object, shards: Sequence[Shard], dp_rank: int, **_: object) -> Any:
         """Let each rank fetch its own samples from the object store."""
         rank.rows = shards[dp_rank].schedule["partition"]
         header, columns = shards[dp_rank].load(rank.timeouts.progress_s)
         return without_filler_reward(process_rollout_data_shard(args, header | columns)), contextlib.nullcontext()
 
-    @WorkerTargets.gather_log_data.wrapper()
+    @MilesTargets.gather_log_data.wrapper()
     def gather_over_cells(
         original: Original, name: str, args: object, rollout_id: int, log: Batch, reduction_by_key: Any = None
     ) -> Any:
@@ -73,9 +73,9 @@ def _extend_over_cells(rank: FrameworkRank) -> None:
         rank.sum_for_whitening(tensor)
 
     metrics = SimpleNamespace(all_reduce=sum_metrics, gather_object=groups.gather_object)
-    WorkerTargets.metric_groups.replace(metrics, reason="Sum the training metrics across cells.")
+    MilesTargets.metric_groups.replace(metrics, reason="Sum the training metrics across cells.")
     whitening = SimpleNamespace(create=lambda _: SimpleNamespace(all_reduce=sum_for_whitening))
-    WorkerTargets.whitening_group.replace(whitening, reason="Whiten the advantages across cells.")
+    MilesTargets.whitening_group.replace(whitening, reason="Whiten the advantages across cells.")
     all_gpus = hooks.OverCells(rank, metrics=True)
     patch("miles.ray.train_actor", "dist", all_gpus, reason="The TFLOPS per GPU count the GPUs of all cells.")
 
@@ -135,7 +135,7 @@ class CellActor(MilesSaves, AdapterCell, _ConfiguredRank):
             super()._check_loaded_weights()
 
     def new_backups(self, weights: Callable[[], object]) -> Any:
-        return WorkerTargets.backups.get()(weights)
+        return MilesTargets.backups.get()(weights)
 
     @contextlib.contextmanager
     def old_policy(self) -> Iterator[None]:

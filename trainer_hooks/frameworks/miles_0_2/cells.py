@@ -28,7 +28,7 @@ from trainer_hooks.frameworks.miles_0_2.cell_rank import CellActor
 from trainer_hooks.frameworks.miles_0_2.engines import log_updates, servers, stop_colocated_servers
 from trainer_hooks.frameworks.miles_0_2.role import SavingHandle
 from trainer_hooks.frameworks.miles_0_2.store import build_schedule, stored_batches
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.miles_0_2.workers import checks
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
@@ -47,14 +47,14 @@ _specs: dict[str, Any] = {}
 def take_over_trainers() -> None:
     """Keep Miles' worker manager from starting the trainers, and note how and where it would have."""
 
-    @WorkerTargets.all_specs.wrapper()
+    @MilesTargets.all_specs.wrapper()
     def without_trainers(original: Original, config: object) -> list[object]:
         """Leave the train actors to our cells."""
         specs = original(config)
         _specs.update({spec.args.trainer_id: spec for spec in specs if isinstance(spec, TrainerSpec)})
         return [spec for spec in specs if not isinstance(spec, TrainerSpec | TrainerControllerSpec)]
 
-    @WorkerTargets.create_placements.wrapper()
+    @MilesTargets.create_placements.wrapper()
     def keep_placements(original: Original, config: object) -> object:
         """Give our cells the trainer's placement group."""
         placements = original(config)

@@ -36,7 +36,7 @@ from trainer_hooks.frameworks.miles_0_2.engines import InferenceHandle, servers,
 from trainer_hooks.frameworks.miles_0_2.role import Role, TrainerHandle, batches
 from trainer_hooks.frameworks.miles_0_2.specs import change_specs
 from trainer_hooks.frameworks.miles_0_2.store import stored_batches
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.miles_0_2.workers import POLL_S, Handle, Pool, watched
 from trainer_hooks.frameworks.restart.failed_nodes import leave_failing_gpus
 from trainer_hooks.frameworks.restart.launches import end_before_teardown
@@ -56,14 +56,14 @@ def follow_run(args: Namespace) -> None:
     if not Settings(args).has_threaded_ranks:  # Miles would thread them for our replacement of servers too.
         ranks["concurrency_groups"] = None
     for target, fields in (
-        (WorkerTargets.create_ranks, ranks),
-        (WorkerTargets.create_controller, {"worker_class": f"{__package__}.controller.DiagnosingController"}),
-        (WorkerTargets.create_executor, {"worker_class": f"{__package__}.executor.RolloutExecutorWithPositions"}),
+        (MilesTargets.create_ranks, ranks),
+        (MilesTargets.create_controller, {"worker_class": f"{__package__}.controller.DiagnosingController"}),
+        (MilesTargets.create_executor, {"worker_class": f"{__package__}.executor.RolloutExecutorWithPositions"}),
     ):
         reason = "Let the driver save through these workers, and learn of errors."
         change_specs(target, operator.methodcaller("model_copy", update=fields), reason)
 
-    @WorkerTargets.trainer_handle.wrapper()
+    @MilesTargets.trainer_handle.wrapper()
     def logged_trainer(original: Original, config: Any, *, trainer_id: str, **options: object) -> object:
         """Log a role's steps, and save its checkpoints."""
         role = next(trainer.role for trainer in config.raw_megatron.trainers if trainer.trainer_id == trainer_id)
@@ -73,7 +73,7 @@ def follow_run(args: Namespace) -> None:
         load_own_checkpoint(role_args, role)
         return TrainerHandle(original(config, trainer_id=trainer_id, **options), role_args, role, trainer_id)
 
-    @WorkerTargets.executor_handle.wrapper()
+    @MilesTargets.executor_handle.wrapper()
     def logged_executor(original: Original, **options: object) -> ExecutorHandle:
         """Log the rollouts and evaluations."""
         ExecutorHandle.current = ExecutorHandle(original(**options), args)

@@ -30,7 +30,7 @@ from trainer_hooks.frameworks.miles_0_2.executor import load_former_positions
 from trainer_hooks.frameworks.miles_0_2.features import select_features, wants_our_cells
 from trainer_hooks.frameworks.miles_0_2.lora.options import adapter_checkpoint, base_options, prepare_adapter
 from trainer_hooks.frameworks.miles_0_2.options import read_with
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted
@@ -122,7 +122,7 @@ def final_config(args: Namespace, parsed: Parsed) -> Any:
     updates["save_debug_event_data"] = args.save_debug_event_data = debug_log_of(args, parsed.given)
     if args.lean_steps and Work.REFERENCE in omitted(needs_of(args)) and args.megatron_config is None:
         without_kl_loss = Namespace(**vars(args) | {"use_kl_loss": False})
-        updates["zero_advantage_has_no_gradient"] = WorkerTargets.may_omit_zeros.get()(without_kl_loss)
+        updates["zero_advantage_has_no_gradient"] = MilesTargets.may_omit_zeros.get()(without_kl_loss)
     return config.model_copy(update=updates)
 
 

@@ -10,7 +10,7 @@ from miles.ray.train.group import TrainerController
 from megatron_rollout.patches import Original
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 
 
 class DiagnosingController(TrainerController):
@@ -19,7 +19,7 @@ class DiagnosingController(TrainerController):
     def __init__(self, **options: object) -> None:
         super().__init__(**options)
 
-        @WorkerTargets.kill_rank.wrapper()
+        @MilesTargets.kill_rank.wrapper()
         def kill_busy_rank(original: Original, handle: Any) -> object:
             """End the peers of a failed rank at once. Blocked in a collective, they would not hear Miles' request."""
             ray.kill(handle._actor_handle, no_restart=True)

@@ -21,13 +21,12 @@ from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.miles_0_2.options import engine_command
 from trainer_hooks.frameworks.miles_0_2.rollouts.clients import retry_requests, send_token
 from trainer_hooks.frameworks.miles_0_2.specs import change_specs
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.miles_0_2.workers import Handle, Pool, ask_manager, checks, last_output, watched
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
-from trainer_hooks.frameworks.servers.pinger import Pinger
-from trainer_hooks.frameworks.servers.process import check_backend, server_command, token_variables
-from trainer_hooks.frameworks.servers.states import Silence
+from trainer_hooks.frameworks.servers.command import check_backend, server_command, token_variables
+from trainer_hooks.frameworks.servers.pinger import Pinger, Silence
 
 #: The variable for each entry of a server's description from which Miles' clients take a token. Miles logs neither.
 _TOKENS = {"sglang_api_key": TOKEN_VARIABLE, "sglang_admin_api_key": ADMIN_TOKEN_VARIABLE}
@@ -55,7 +54,7 @@ class MegatronEngineSpec(InferenceEngineSpec):
 def _pass_token(command: str, variable: str, token: str) -> None:
     """In the worker manager, give the token to the servers. Ray would log the variables that a specification names."""
 
-    @WorkerTargets.call_worker.wrapper()
+    @MilesTargets.call_worker.wrapper()
     def run_with_token(original: Original, worker: object, method: str, /, **options: Any) -> None:
         """Put a token into a server's environment."""
         if command in options.get("cmd", ""):
@@ -75,7 +74,7 @@ def use_our_servers(args: Namespace) -> None:
         return MegatronEngineSpec(**dict(spec) | {"partial_static_meta": meta}, server_command=server_command(args))
 
     change_specs(
-        WorkerTargets.create_engines,
+        MilesTargets.create_engines,
         lambda specs: list(map(with_command, specs)),
         "Start Megatron servers instead of SGLang.",
     )
@@ -88,14 +87,14 @@ def watch_servers(args: Namespace) -> None:
     checks["servers"] = functools.partial(_check_servers, args)
     retry_requests(args)
 
-    @WorkerTargets.start_workers.wrapper()
+    @MilesTargets.start_workers.wrapper()
     def start_and_look(original: Original, *arguments: object, **options: object) -> object:
         """Note the servers' processes, which Miles forgets when one exits."""
         manager = original(*arguments, **options)
         servers.look()
         return manager
 
-    @WorkerTargets.inference_handle.wrapper()
+    @MilesTargets.inference_handle.wrapper()
     def watched_handle(original: Original, **options: object) -> InferenceHandle:
         """Notice a dead server, for which Miles would wait."""
         InferenceHandle.current = InferenceHandle(original(**options), args)

@@ -16,7 +16,7 @@ from trainer_hooks.frameworks.checkpoints.directories import position_file
 from trainer_hooks.frameworks.miles_0_2.hooks import take_report
 from trainer_hooks.frameworks.miles_0_2.specs import change_specs
 from trainer_hooks.frameworks.miles_0_2.store import store
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.trainer_protocols import Batch
 from trainer_hooks.migrations.position_folders import FLAT_POSITIONS, copy_into_folder, flat_position
 
@@ -25,9 +25,7 @@ def load_former_positions(args: Namespace) -> None:
     """In the driver of a run without an event log, make Miles start our executor if its own could not resume."""
     if args.load and (any(Path(args.load).glob(FLAT_POSITIONS)) or not args.rollout_global_dataset):
         ours = {"worker_class": f"{__name__}.RolloutExecutorWithPositions"}
-        change_specs(
-            WorkerTargets.create_executor, lambda spec: spec.model_copy(update=ours), "Load an older position."
-        )
+        change_specs(MilesTargets.create_executor, lambda spec: spec.model_copy(update=ours), "Load an older position.")
 
 
 class RolloutExecutorWithPositions(RolloutExecutor):
@@ -36,7 +34,7 @@ class RolloutExecutorWithPositions(RolloutExecutor):
     async def keep_batches_whole(self, options: Namespace) -> None:
         """Make each `get` leave its batch for `store_batch`, because only the driver knows which cells are alive."""
 
-        @WorkerTargets.split_batch.wrapper()
+        @MilesTargets.split_batch.wrapper()
         def keep_whole(original: Original, config: object, batch: Batch, whole_trainer: object) -> list[Batch]:
             """Leave the division of a batch to our cells."""
             self._store = functools.partial(store, options, config, batch, whole_trainer)

@@ -13,7 +13,7 @@ from miles.utils.hf_utils.config import load_hf_config
 
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.adapter import NamedTensors
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.rank.exports import staged_export
 
 logger = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ def converted(options: Namespace, parameters: NamedTensors) -> NamedTensors:
 def stage_exports(options: Namespace) -> None:
     """Run in each train actor. As in Miles alone, a failed export does not end a run that trains."""
 
-    @WorkerTargets.export_model.wrapper()
+    @MilesTargets.export_model.wrapper()
     def export_by_renaming(original: Original, args: Any, rollout_id: int, *given: object, **named: object) -> None:
         """Make --save-hf appear only when it is complete."""
         if named.get("path") is not None:  # This is a snapshot for an evaluation, which checks Miles' own marker.

@@ -9,7 +9,7 @@ from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.miles_0_2.batch_faults import MEDIA_ROWS, SPLIT_EPISODES
 from trainer_hooks.frameworks.miles_0_2.routers import DROPPED_FIELDS
 from trainer_hooks.frameworks.miles_0_2.specs import change_specs
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.inherited_faults import (
     PADDED_BUCKETS,
@@ -44,7 +44,7 @@ def use_restoring_ranks(args: Namespace) -> None:
             else spec
         )
 
-    change_specs(WorkerTargets.create_ranks, restoring, "Restore the weights in each wake-up.")
+    change_specs(MilesTargets.create_ranks, restoring, "Restore the weights in each wake-up.")
 
 
 def count_shared_adapters_once(args: Namespace) -> None:
@@ -82,7 +82,6 @@ def _speculates_inexactly(server: dict[str, Any]) -> bool:
     return bool(algorithm) and (algorithm.upper() != "DFLASH" or thresholds != {1.0})
 
 
-#: Miles v0.1.0 has it too.
 VALUE_BIAS = Fault(
     options="--advantage-estimator ppo with --sequence-parallel",
     effect="each TP rank trains the value head's bias on its own part of the tokens, so the ranks' values drift apart",

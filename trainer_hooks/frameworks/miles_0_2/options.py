@@ -21,7 +21,7 @@ from trainer_hooks.frameworks.options.args import (
     setting_problems,
     wants_megatron,
 )
-from trainer_hooks.frameworks.servers.process import replace_sglang
+from trainer_hooks.frameworks.servers.command import replace_sglang
 from trainer_hooks.frameworks.settings import Settings
 
 type _ServedModels = Callable[[argparse.Namespace], Sequence[Any]]

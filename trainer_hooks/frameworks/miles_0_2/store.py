@@ -14,7 +14,7 @@ from miles.ray.rollout import train_data_conversion as conversion
 from miles.utils.dp_schedule import TrainParallelConfig, build_dp_schedule
 
 from megatron_rollout.patches import patched
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.step_plan import StepPlan, dealt_steps, scheduled_steps
 from trainer_hooks.frameworks.stored_batch import Put, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
@@ -46,9 +46,7 @@ def store(args: Namespace, config: Any, batch: Batch, whole_trainer: Any) -> Bat
     trained = {row for shard in shards for row in shard["partition"]}
 
     def package(padded: Batch, put: Put) -> None:
-        for shard in WorkerTargets.package_shards.get()(
-            config, padded, [[row] for row in range(len(padded["tokens"]))]
-        ):
+        for shard in MilesTargets.package_shards.get()(config, padded, [[row] for row in range(len(padded["tokens"]))]):
             put(shard)
 
     def plan() -> StepPlan | None:

@@ -14,11 +14,10 @@ _PLACEMENT = "miles.ray.placement_group"
 _MANAGER = "miles.utils.workers.ray_worker_manager"
 _CONVERSION = "miles.ray.rollout.train_data_conversion"
 _LOGS = "miles.backends.training_utils.metrics.log_utils"
-_BROADCAST = "miles.backends.training_utils.weight_update.protocols.broadcast"
 
 
-class WorkerTargets(Targets):
-    """The table of a Miles whose worker manager owns all processes."""
+class MilesTargets(Targets):
+    """The table of Miles."""
 
     parse_args = Target("miles.utils.arguments", "parse_args")
     validate_args = Target("miles.utils.arguments", "miles_validate_args")
@@ -61,7 +60,6 @@ class WorkerTargets(Targets):
     load_checkpoint = Target(_MODEL, "load_checkpoint", _CELLS)
     save_checkpoint = Target(_MODEL, "save_checkpoint", _CELLS)
     export_model = Target(_ACTOR, "save_hf_model(args, rollout_id, path, raise_on_error)", Feature.STAGED_EXPORTS)
-    export_hook = f"{__package__}.export.stage_exports"
     save_adapter = Target(_MODEL, "save_single_lora(args, iteration)", _CELLS)
     load_adapter = Target(_MODEL, "restore_single_lora(args, adapter_no_load_optim)", _CELLS)
     #: Megatron's own options lack those of Miles, and ours.
@@ -80,10 +78,6 @@ class WorkerTargets(Targets):
         _ACTOR, "get_log_probs_and_entropy(logits, args, unconcat_tokens, total_lengths, response_lengths)", _EXACT
     )
     get_responses = Target("miles.backends.training_utils.loss.hub.logit_processors", "get_responses", _EXACT)
-    connect_engines = Target(
-        _BROADCAST, "connect_rollout_engines_from_distributed(group_name, rollout_engines)", _CELLS
-    )
-    broadcast_weights = Target(_BROADCAST, "update_weights_from_distributed", _CELLS)
 
     # Our cells
     all_specs = Target("miles.ray.specs.entrypoint", "_compute_all_specs", _CELLS)

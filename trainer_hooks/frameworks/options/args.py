@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.settings import SETTINGS, Settings, roles
 from trainer_hooks.samples.zero_advantages import LEAN
 
 if TYPE_CHECKING:
-    from trainer_hooks.frameworks.server_protocols import ServerGroupConfig
+    from trainer_hooks.frameworks.trainer_protocols import ServerGroupConfig
 
 BACKEND = "megatron"
 RUN_DIR = "--run-dir"

@@ -24,9 +24,6 @@ from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.options.zero_advantages import is_built_in_tis
 
-#: The rewards whose graders look for the box, or for another marker, in what the prefix `boxed_` has left of a response.
-_GRADED_WITHOUT_BOX = ("boxed_math", "boxed_deepscaler", "boxed_gemma_math", "boxed_dapo")
-
 
 @dataclass(frozen=True, kw_only=True)
 class Fault:
@@ -91,39 +88,6 @@ def weights_without_tis(file: str, remedy: str) -> Fault:
         file=file,
         lacks="if args.use_tis:",
         remedy=f"add --use-tis to train with them, {remedy}",
-    )
-
-
-def grades_without_box(file: str, remedy: str) -> Fault:
-    """Return the fault of the rewards with the prefix `boxed_` in `file`, which both frameworks have had."""
-    return Fault(
-        options="--rm-type boxed_math, boxed_deepscaler or boxed_dapo",
-        effect="the box is removed before the grader looks for the answer, so right answers count as wrong",
-        upstream="radixark/miles#4443",
-        applies=lambda args: view(args).rm_type in _GRADED_WITHOUT_BOX and not view(args).custom_rm_path,
-        file=file,
-        has='"boxed_"):\n        response = ',
-        remedy=remedy,
-    )
-
-
-def experts_without_ep(remedy: str) -> Fault:
-    """Return the fault of the Megatron in both frameworks' older images, which reduces such experts like dense weights."""
-
-    def applies(args: Namespace) -> bool:
-        options = view(args)
-        has_own_tp = options.expert_tensor_parallel_size not in (None, options.tensor_model_parallel_size)
-        trains_experts = options["num_experts"] and not options.lora_rank
-        return bool(has_own_tp and options.expert_model_parallel_size == 1 and trains_experts)
-
-    return Fault(
-        options="--expert-model-parallel-size 1 with an --expert-tensor-parallel-size other than the TP size",
-        effect="Megatron does not sum the experts' gradients over the TP ranks",
-        upstream="megatron-core 0.19.2 has the correction",
-        applies=applies,
-        file="megatron/core/tensor_parallel/layers.py",
-        has="not (self.is_expert and self.expert_parallel)",
-        remedy=f"raise --expert-model-parallel-size, or {remedy}",
     )
 
 

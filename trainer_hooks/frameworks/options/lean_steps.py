@@ -1,6 +1,6 @@
 """Decide which work `--lean-steps` omits in a run, and in which rollouts.
 
-The option rejects no script: work that another option needs is kept. `rank/lean_steps.py` omits the forward passes, and
+The option rejects no script: work that another option needs is kept. `rank/lean_steps.py` omits the reference pass, and
 `driver/skipping.py` the samples.
 """
 
@@ -30,12 +30,8 @@ class Work(enum.Enum):
     """The trainer's work that may have no effect on the gradient."""
 
     REFERENCE = "the reference pass"
-    OLD_LOGPROBS = "the old-logprob pass"
     ZEROS = "the samples whose advantage is zero"
 
-
-#: For each pass, the best-known metric that a rollout without it lacks.
-_LEFT_OUT = {Work.REFERENCE: "train/kl_loss", Work.OLD_LOGPROBS: "train/ppo_kl"}
 
 #: Each kind of work that a run has, with the options that need it. Lean rollouts omit the work that no option needs.
 type Needs = Mapping[Work, list[str]]
@@ -55,20 +51,15 @@ def omitted(needs: Needs) -> list[Work]:
 def needs_of(args: Namespace) -> Needs:
     """Return the `Needs` of a run, given the options of its policy."""
     needs = {}
-    if view(args).compute_advantages_and_returns:
-        if view(args).use_kl_loss or view(args).kl_coef:
-            needs[Work.REFERENCE] = _needing_reference(args)
-        if (not view(args).use_rollout_logprobs or view(args).get_mismatch_metrics) and adapter().has_old_logprob_pass(
-            args
-        ):
-            needs[Work.OLD_LOGPROBS] = adapter().needing_old_logprobs(args)
+    if view(args).compute_advantages_and_returns and (view(args).use_kl_loss or view(args).kl_coef):
+        needs[Work.REFERENCE] = _needing_reference(args)
     if not (view(args).skip_zero_advantages or adapter().omits_zero_advantages):
         needs[Work.ZEROS] = _needing_zeros(args)
     everything = _needing_everything(args)
     return {work: everything or options for work, options in needs.items()}
 
 
-def given_flags(flags: Mapping[str, object]) -> list[str]:
+def _given_flags(flags: Mapping[str, object]) -> list[str]:
     """Return the keys whose values are true."""
     return [flag for flag, is_given in flags.items() if is_given]
 
@@ -77,7 +68,7 @@ def _needing_everything(args: Namespace) -> list[str]:
     options = view(args)
     independent_replicas = "--ft-components train" if "train" in (options.ft_components or ()) else "--indep-dp"
     has_delayed_scaling = options.fp8 and options.fp8_recipe == "delayed"
-    return given_flags(
+    return _given_flags(
         {
             "--fp8-format with the delayed recipe": has_delayed_scaling,  # Every forward pass moves the scales.
             "--qk-clip": options.qk_clip,  # Every forward pass records its attention logits.
@@ -94,7 +85,7 @@ def _needing_zeros(args: Namespace) -> list[str]:
     if view(args).num_trainer_cells is None:
         return [f"the missing {CELLS}"]
     # Miles' dashboard takes each sample's reward from the trainer's dump.
-    dumps = given_flags({"--dump-details": view(args).dump_details})
+    dumps = _given_flags({"--dump-details": view(args).dump_details})
     return [obstacle.option for obstacle in skip_obstacles(args)] + dumps
 
 
@@ -105,7 +96,7 @@ def _needing_reference(args: Namespace) -> list[str]:
         "--kl-loss-coef": options.use_kl_loss and options.kl_loss_coef,
         "--loss-type": options.loss_type != "policy_loss",
     }
-    return given_flags(readers) + [flag for flag in trainer_functions(args) if flag not in _BLIND_TO_REFERENCE]
+    return _given_flags(readers) + [flag for flag in trainer_functions(args) if flag not in _BLIND_TO_REFERENCE]
 
 
 def describe(needs: Needs) -> str:
@@ -119,8 +110,8 @@ def describe(needs: Needs) -> str:
 def describe_metrics(needs: Needs) -> str:
     """Return the sentences on the metrics that lean rollouts lack or rename, or "" if there are none."""
     sentences = []
-    if examples := [_LEFT_OUT[work] for work in omitted(needs) if work in _LEFT_OUT]:
-        sentences.append(f"Only complete rollouts log the metrics of an omitted pass, such as {_listed(examples)}.")
+    if Work.REFERENCE in omitted(needs):
+        sentences.append("Only complete rollouts log the metrics of an omitted pass, such as train/kl_loss.")
     if Work.ZEROS in omitted(needs):
         sentences.append(
             f"If a rollout omits samples, its means over tokens get the suffix {OF_TRAINED}, as in "

@@ -30,7 +30,7 @@ def use_memory_hooks(args: Namespace) -> None:
     """
     if args.low_memory_logprobs and not adapter().has_fused_logprobs:
         raise_if(rule_problems(args, LOW_MEMORY), LOW_MEMORY)
-        add_init_hook(args, "trainer_hooks.frameworks.rank.low_memory.install")
+        add_init_hook(args, adapter().low_memory_hook)
     has_cells = args.num_trainer_cells is not None
     if args.low_memory_logprobs or has_cells or wants_megatron(args):
         add_init_hook(args, "trainer_hooks.frameworks.rank.out_of_memory.install")

@@ -1,6 +1,6 @@
-"""The rank side of weight updates from a framework's train actor to rollout engines that may fail.
+"""The rank side of weight updates from slime's train actor to rollout engines that may fail.
 
-In the frameworks, a failing engine raises on the one rank that talks to it, and the other ranks then hang in a collective.
+In slime, a failing engine raises on the one rank that talks to it, and the other ranks then hang in a collective.
 Here that rank records the error, stops sending and completes the update with its peers. The driver then repeats the update.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from concurrent.futures import wait
 from contextvars import ContextVar
 from functools import partial
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, Protocol
 
 import ray
@@ -24,11 +24,11 @@ from ray.actor import ActorHandle
 from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers, start_abandonable
 from megatron_rollout.patches import Original, patch, wrapper_of
 from megatron_rollout.runtime.device import release_cached_memory
-from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 #: Seconds within which a rank that waits for engines notices that its update was ended.
 _POLL_S = 1.0
-#: Collects the engines' pending replies during a rendezvous or a broadcast. The frameworks read them only afterwards.
+#: Collects the engines' pending replies during a rendezvous or a broadcast. slime reads them only afterwards.
 _engine_replies: ContextVar[list[ray.ObjectRef]] = ContextVar("engine_replies")
 
 
@@ -86,7 +86,7 @@ class EngineHandles:
 
 
 class CellLock:
-    """Serializes the broadcasts of one cell's pipeline stages, with the interface of the frameworks' lock actor.
+    """Serializes the broadcasts of one cell's pipeline stages, with the interface of slime's lock actor.
 
     It is a key in the cell's own rendezvous store, so it needs no process and cannot outlive a dead holder.
     """
@@ -112,32 +112,30 @@ class EngineGuard:
 
     Args:
         timeout_s: How long an engine may take for one call. The rank's peers must be able to wait longer.
-        ping: A method of the engines that takes no arguments and changes nothing.
 
     Attributes:
         error: The first failure of the current update.
         lock: Takes the place of the framework's lock, which would serialize the cells and outlive a dead holder.
     """
 
-    def __init__(self, updater: _WeightUpdater, timeout_s: float = 480.0, *, ping: str = "get_url") -> None:
+    def __init__(self, updater: _WeightUpdater, timeout_s: float = 480.0) -> None:
         self._updater = updater
-        self._ping = ping
         self._timeout_s = timeout_s
         self.error: Exception | None = None
         self.lock = CellLock()
         self._may_create_communicator = False
 
-    def install(self, *others: ModuleType) -> None:
-        """Patch the modules of the framework's two updaters, and the `others` through which they call the engines."""
-        targets = adapter().targets
+    def install(self) -> None:
+        """Patch the modules of slime's two updaters."""
         guarded = SimpleNamespace(**vars(ray) | {"get": self.get})
-        for updater_module in (targets.broadcast_weights.owner, targets.send_to_colocated_engine.owner, *others):
+        for updater_module in (SlimeTargets.broadcast_weights.owner, SlimeTargets.send_to_colocated_engine.owner):
             patch(updater_module, "ray", guarded, reason="A dead engine must not raise on one rank of a cell.")
-        for target in (targets.connect_engines, targets.connect_remote_engines):
+        for target in (SlimeTargets.connect_engines, SlimeTargets.connect_remote_engines):
             target.wrapper()(self._connect)
-        for target in (targets.broadcast_weights, targets.broadcast_to_remote_engines):
+        for target in (SlimeTargets.broadcast_weights, SlimeTargets.broadcast_to_remote_engines):
             target.wrapper()(self.broadcast)
-        targets.send_to_colocated_engine.wrapper()(self._send)
+        SlimeTargets.send_to_colocated_engine.wrapper()(self._send)
+        SlimeTargets.repack_weights.wrapper()(self.repack_all)
         wrapper_of(dist, "broadcast")(self.post_broadcast)
 
     def abort(self) -> None:
@@ -161,10 +159,7 @@ class EngineGuard:
             self.abort()
 
     def get_one(self, reference: ray.ObjectRef) -> object:
-        """Wait for a single call, and raise its errors instead of deferring them.
-
-        The frameworks make such calls to the lock, and to unload an adapter that an engine may lack.
-        """
+        """Wait for a single call, such as one to the lock, and raise its errors instead of deferring them."""
         deadline = time.monotonic() + self._timeout_s
         while True:
             try:
@@ -204,7 +199,7 @@ class EngineGuard:
         with outlives_peers():
             group = in_thread(connect)
             while self.error is None and not wait([group], 1.0).done:
-                calls = replies + [getattr(engine, self._ping).remote() for engine in engines]
+                calls = replies + [engine.get_url.remote() for engine in engines]
                 self.get(ray.wait(calls, num_returns=len(calls), timeout=0.2)[0])
                 if time.monotonic() > deadline:
                     self.fail(TimeoutError(f"the engines did not connect within {self._timeout_s:g} s"))

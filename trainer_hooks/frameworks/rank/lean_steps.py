@@ -1,4 +1,4 @@
-"""In a train actor, omit a lean rollout's idle forward passes, and rename the means of any rollout that omits samples."""
+"""In a train actor, omit a lean rollout's idle reference pass, and rename the means of any rollout that omits samples."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def install(args: Namespace) -> None:
     targets = adapter().targets
     methods = targets.train_actor, targets.switch_model, targets.compute_log_prob
     expose_to_patches(targets.train_actor.owner, [method.name for method in methods])
-    omitted_work = omitted(needs_of(args)) if args.lean_steps else []
+    omits_reference = args.lean_steps and Work.REFERENCE in omitted(needs_of(args))
     # Without cells, the framework's driver names its first rollout, or else learns it from these processes.
     first_rollout_id = view(args).start_rollout_id
     if first_rollout_id is not None and view(args).use_critic:
@@ -28,17 +28,14 @@ def install(args: Namespace) -> None:
 
     @targets.train_actor.wrapper()
     def train_lean(original: Original, rank: Any, rollout_id: int, *rest: object, **options: object) -> Any:
-        """Omit the passes that only give metrics, in nine of ten rollouts."""
+        """Omit a reference pass that only gives metrics, in nine of ten rollouts."""
         nonlocal first_rollout_id
         if first_rollout_id is None:
             first_rollout_id = rollout_id
         shard: CellData | None = rank.data if hasattr(rank, "train_cell") else None
         with ExitStack() as lean:
-            if shard.is_lean if shard else is_lean(rollout_id, first_rollout_id):
-                if Work.REFERENCE in omitted_work:
-                    _omit_reference(rank.args, lean)
-                if Work.OLD_LOGPROBS in omitted_work:
-                    adapter().omit_old_logprobs(rank.args, lean)
+            if omits_reference and (shard.is_lean if shard else is_lean(rollout_id, first_rollout_id)):
+                _omit_reference(rank.args, lean)
             if shard and shard.skipped:
                 _rename_means(rank, shard.skipped, lean)
             return original(rank, rollout_id, *rest, **options)

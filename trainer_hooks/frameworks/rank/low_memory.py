@@ -1,6 +1,6 @@
 """`--low-memory-logprobs` in a train actor: compute logprobs and entropy without float32 copies of the logits.
 
-The frameworks hold several float32 copies of the logits. `token_logprobs_and_entropy` holds none, and overwrites the logits
+slime holds several float32 copies of the logits. `token_logprobs_and_entropy` holds none, and overwrites the logits
 with their gradient. Its two results per token then pass through the framework's own code in place of the logits.
 
 That is right only for a plain softmax, so anything that could change the softmax is an error: an unknown argument, a
@@ -30,11 +30,12 @@ from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments, unscaled, users_of_logprobs
+from trainer_hooks.frameworks.slime_0_4.score_centering import top_tokens
 from trainer_hooks.trainer.step.logprobs import scores_with_further_tokens
 
 _SOFTMAX = "calculate_log_probs_and_entropy"
-#: The keywords of `_SOFTMAX` that change no logprob. `unscaled` clears `true_on_policy`, the only user of `vocab_size`.
-_NEUTRAL_KEYWORDS = ("with_entropy", "chunk_size", "true_on_policy", "vocab_size")
+#: The keywords of `_SOFTMAX` that change no logprob.
+_NEUTRAL_KEYWORDS = ("with_entropy", "chunk_size")
 #: The tensor attributes that a loss may read from the logits.
 _METADATA = (*(getattr(Tensor, name).__get__ for name in ("device", "dtype", "shape", "ndim")), Tensor.size, Tensor.dim)
 _PRODUCTS = (Tensor.mul, Tensor.__mul__, Tensor.__rmul__)
@@ -80,7 +81,6 @@ class Scores:
     def install(self) -> None:
         for module in self._responses.users:
             wrapper_of(module, "get_log_probs_and_entropy")(self.select)
-        adapter().targets.get_log_probs.wrapper()(self._select_and_free)
         adapter().targets.loss_function.wrapper()(self._loss_of_scores)
 
     def _check_softmax(self) -> None:
@@ -135,20 +135,14 @@ class Scores:
         with patched(self._responses.home, "calculate_log_probs_and_entropy", _columns, reason="The softmax is done."):
             return original(scores, args=unscaled(args), **options)
 
-    def _select_and_free(self, original: Original, logits: Tensor, **options: Any) -> Any:
-        """Free the logits of a pass without gradients, which Miles would keep during the next micro-batch."""
-        result = original(logits, **options)
-        if not isinstance(logits, SealedLogits) and not logits.requires_grad:
-            logits.untyped_storage().resize_(0)
-        return result
-
     def _loss_of_scores(
         self, original: Original, args: Namespace, batch: Mapping[str, Any], *rest: Any, **options: object
     ) -> Any:
         """Let the gradient reach the logits only through their logprobs and entropy."""
         *sizes, logits = rest
         with ExitStack() as patches:
-            scores, others = self._compute(logits, args, batch, adapter().further_tokens(args, batch, logits, patches))
+            further = top_tokens(args, batch, logits, patches) if args.use_score_centering else None
+            scores, others = self._compute(logits, args, batch, further)
             sealed = SealedLogits.of(logits, scores, _request(args, batch))
             sealed.further_logprobs = others
             loss, *extras = original(args, batch, *sizes, sealed, **options)
@@ -157,35 +151,29 @@ class Scores:
 
 def _request(args: Namespace, batch: Mapping[str, Any]) -> tuple[object, ...]:
     """Return a key of everything besides the logits that the logprobs depend on: the temperature, lengths and tokens."""
-    lengths = (tuple(batch.get(name) or ()) for name in ("total_lengths", "response_lengths", "max_seq_lens"))
+    lengths = (tuple(batch.get(name) or ()) for name in ("total_lengths", "response_lengths"))
     return view(args).rollout_temperature, *lengths, *map(id, batch["unconcat_tokens"])
 
 
 def _columns(
-    scores: Tensor,
-    tokens: Tensor,
-    tp_group: object,
-    *,
-    with_entropy_grad: bool = True,
-    entropy_requires_grad: bool = True,
-    **keywords: object,
+    scores: Tensor, tokens: Tensor, tp_group: object, *, with_entropy_grad: bool = True, **keywords: object
 ) -> tuple[Tensor, Tensor]:
     """Return the logprobs [N, 1] and the entropy [N] in `scores` [N, 2], in place of the framework's softmax."""
     if unknown := [name for name, value in keywords.items() if name not in _NEUTRAL_KEYWORDS and value is not None]:
         _refuse(f"{_SOFTMAX} was given {', '.join(unknown)}")
     entropy = scores[:, 1]
-    return scores[:, :1], entropy if with_entropy_grad and entropy_requires_grad else entropy.detach()
+    return scores[:, :1], entropy if with_entropy_grad else entropy.detach()
 
 
 class SealedLogits(Tensor):
     """An empty tensor that the loss receives in place of the logits. Any operation that would read them is an error.
 
-    The exception is `0 * logits.sum()`, which the frameworks add so that every CP rank runs the backward pass.
+    The exception is `0 * logits.sum()`, which slime adds so that every CP rank runs the backward pass.
 
     Attributes:
         hidden: The real logits, detached.
         scores: Their logprobs and entropy, computed for the tokens and temperature in `request`.
-        further_logprobs: Those of the tokens that `Adapter.further_tokens` has named, as [B, T, k].
+        further_logprobs: Those of the tokens that `top_tokens` has named, as [B, T, k].
     """
 
     hidden: Tensor

@@ -21,9 +21,7 @@ class MtpSums(NamedTuple):
 def mtp_sums(helper: Any, config: Any) -> MtpSums:
     """Return the sums of `MTPLossLoggingHelper`, given the model's config. Those that no pass has created become zeros."""
     tracker, is_per_token = helper.tracker, False
-    if not hasattr(helper, "save_metrics_to_tracker"):
-        names = ["values"]
-    elif not hasattr(helper, "save_loss_to_tracker"):  # From 0.19, it also counts accepted tokens.
+    if not hasattr(helper, "save_loss_to_tracker"):  # This tracker also counts the accepted tokens.
         names = ["loss_values", "correct_values", "total_values"]
     else:  # The frameworks' newest commits of Megatron can also sum the tokens' losses.
         is_per_token = tracker.setdefault("calculate_per_token_loss", config.calculate_per_token_loss)

@@ -26,7 +26,6 @@ from megatron_rollout.runtime.device import device
 from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.rank.low_memory import SealedLogits
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments
 from trainer_hooks.frameworks.settings import Settings
@@ -107,7 +106,8 @@ class _Logprobs:
         if unknown := [name for name in unknown_arguments(given) if name not in _TOP_P_ARGUMENTS]:
             warnings.warn(_UNKNOWN_SOFTMAX.format(", ".join(unknown)), stacklevel=1)
             return ordinary(logits, **options)
-        self._latest = self._exact(logits.hidden if isinstance(logits, SealedLogits) else logits.detach(), given)
+        # With --low-memory-logprobs, the loss may get a stand-in that hides the logits.
+        self._latest = self._exact(logits.hidden if hasattr(logits, "hidden") else logits.detach(), given)
         result = ordinary(logits, **options)
         columns = result[1] if isinstance(result, tuple) else result
         pairs = zip(self._latest, columns["log_probs"], strict=True)

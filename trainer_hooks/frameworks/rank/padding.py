@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
 from collections import Counter
 
@@ -10,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.adapter import adapter
 
 
@@ -54,15 +53,7 @@ class Padding:
 
 
 def allow_masked_samples() -> None:
-    """Make the MTP loss and REINFORCE++'s returns accept fully masked samples."""
-    gpt = importlib.import_module("megatron.core.models.gpt.gpt_model")
-    if hasattr(gpt, "roll_tensor"):  # Later releases compute the loss elsewhere, and do not divide by zero.
-
-        @wrapper_of(gpt, "roll_tensor")
-        def roll_and_count(original: Original, *arguments: object, **options: object) -> tuple[Tensor, Tensor]:
-            """Make the MTP loss of a masked micro-batch 0, not NaN."""
-            rolled, tokens = original(*arguments, **options)
-            return rolled, tokens.clamp(min=1)
+    """Make REINFORCE++'s returns accept fully masked samples."""
 
     @adapter().targets.reinforce_returns.wrapper()
     def returns_of_all(original: Original, *arguments: object, **options: object) -> object:

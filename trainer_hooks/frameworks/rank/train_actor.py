@@ -41,7 +41,6 @@ from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells
 from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 from trainer_hooks.frameworks.servers.port_claims import hold_free_port
-from trainer_hooks.frameworks.stored_batch import without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 from trainer_hooks.samples.zero_advantages import means_of_trained
 
@@ -155,20 +154,6 @@ class FrameworkRank(StatefulRank):
                 self.attempt(number, work)
         finally:
             self.data = None  # Its references would keep the samples in the object store.
-
-    @ray.method(concurrency_group="health")
-    def abort_update(self, reason: str) -> None:
-        """Abort the current weight update, if there is one, so that this rank stops waiting for its servers.
-
-        Each subclass provides the `EngineGuard` that this needs.
-        """
-        if Phase.REFIT in self._phases:
-            self._guard.fail(TimeoutError(reason))  # type: ignore[attr-defined]
-
-    def _get_rollout_data(self, *arguments: object) -> Batch:
-        data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
-        self.rows = data.get("partition", self.rows)  # Otherwise the adapter has noted it.
-        return without_filler_reward(data)
 
     def parallel_config(self) -> dict[str, int]:
         """Return the parallel sizes on which the framework's micro-batch schedule depends."""

@@ -1,7 +1,7 @@
 """The launcher's restart of a run with trainer cells, after a failure that the cells cannot absorb. It runs in the driver.
 
 `launches.py` has all that the launcher calls, and `policy.py` decides. `losses.py` reads the error and `progress.py` the
-event log and the checkpoints. `relaunch.py` replaces the process, and passes on a `frameworks.restart_state.RestartState`.
+event log and the checkpoints. `relaunch.py` replaces the process, and passes on a `RestartState`.
 `start_clock.py` ends a start that hangs. Every error and every stop goes through `exit_path.py`, which first saves.
 
 Terms:

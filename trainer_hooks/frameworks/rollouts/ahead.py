@@ -1,4 +1,4 @@
-"""`--max-rollouts-ahead` in slime and Miles: a rollout function that continues samples as their partial rollouts do."""
+"""`--max-rollouts-ahead` in slime: a rollout function that continues samples as slime's partial rollouts do."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from typing import Any
 import httpx
 import torch
 
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
 from trainer_hooks.frameworks.settings import Settings, load_function
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 from trainer_hooks.samples.response_end import ResponseEnd
 
 #: The framework's class of that name.
@@ -81,7 +81,7 @@ class _Step:
         self.args = args
         self.source = source
         self.rollouts = source.rollouts
-        self.module = adapter().targets.generate_rollout.owner
+        self.module = SlimeTargets.generate_rollout.owner
         drop_known_experts(args)
         self.state = self.module.GenerateState(args)
         self.response_end = ResponseEnd(args, self.state.tokenizer)
@@ -129,14 +129,13 @@ class _Step:
             return {}
 
         router = f"http://{view(self.args).sglang_router_ip}:{view(self.args).sglang_router_port}"
-        workers = (await get(f"{router}/workers")).get("workers", ())
-        urls = [worker["url"] for worker in workers] or (await get(f"{router}/list_workers")).get("urls", ())
+        urls = [worker["url"] for worker in (await get(f"{router}/workers")).get("workers", ())]
         answers = await asyncio.gather(*(get(f"{url.partition('@')[0]}/get_server_info") for url in urls))
         return next(filter(None, answers), {})
 
     def _draw(self, count: int) -> list[list[Sample]]:
         most = self.source.groups_per_draw
-        if prompts := self.source.all_prompts:  # The frameworks' data sources wrap around only once in a call.
+        if prompts := self.source.all_prompts:  # slime's data sources wrap around only once in a call.
             most = min(most, len(prompts))
         groups = [group for at in range(0, count, most) for group in self.source.get_samples(min(most, count - at))]
         self.source.drawn_groups |= {group[0].index: copy.deepcopy(group) for group in groups}
@@ -199,8 +198,7 @@ class _Step:
             params = dict(self.state.sampling_params)
             if seeds := getattr(self.state, "group_sampling_seeds", None):
                 params["sampling_seed"] = seeds[place]
-            for name in vars(sample).keys() & {"session_id", "routing_key"}:
-                setattr(sample, name, getattr(sample, name) or str(sample.index))
+            sample.session_id = sample.session_id or str(sample.index)
             async with self.state.semaphore:
                 await self.extend(sample, params, self.rollouts.length_after_turn(sample))
 
@@ -222,8 +220,6 @@ class _Step:
                 sample.status = sample.Status.TRUNCATED
                 break
             length = before + 1 if ending.tail(_response(sample)).endswith(beginnings) else end
-            if before:  # Miles would take an empty text for no response.
-                sample.response = " "
             # The framework subtracts the tokens that the response already has.
             await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
             if before:  # A character may span two parts.

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.server_protocols import flattened
+from trainer_hooks.frameworks.trainer_protocols import flattened
 
 
 class GenerationTimer:

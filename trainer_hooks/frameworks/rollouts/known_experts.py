@@ -11,15 +11,15 @@ from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 _EXPERT_BYTES = 4
 
 
 def drop_known_experts(args: Namespace) -> None:
     """Patch the framework's rollout module, so that a reply has only the experts asked for. A second call does nothing."""
-    options, target = view(args), adapter().targets.post
+    options, target = view(args), SlimeTargets.post
     if not options["use_rollout_routing_replay"] or getattr(target.get(), "drops_known_experts", False):
         return
     row_bytes = options["num_layers"] * options["moe_router_topk"] * _EXPERT_BYTES

@@ -1,4 +1,4 @@
-"""Start, probe and stop rollout servers through the Ray actors of a framework's server groups, for the supervisor."""
+"""Start, probe and stop rollout servers through the Ray actors of slime's server groups, for the supervisor."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import dataclasses
 import functools
 import os
 import threading
-import time
 import uuid
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Sequence
+from concurrent.futures import Future
 from typing import Any
 
 import httpx
@@ -28,7 +27,7 @@ from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
-from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
+from trainer_hooks.frameworks.server_protocols import ServedModel, ServerGroup
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.pinger import GenerationCheck, Pinger
 from trainer_hooks.frameworks.servers.process import Server, refuses, server_client
@@ -46,30 +45,9 @@ _ENDING_S = 1.0
 #: The same for a server that has only failed a call, and so has probably no report.
 _POSSIBLE_ENDING_S = 0.05
 _EXITED = "its server has exited"
-#: The frameworks' first port, and the last one below the kernel's ephemeral ports.
+#: slime's first port, and the last one below the kernel's ephemeral ports.
 _FIRST_PORT = 15000
 _LAST_PORT = 32000
-
-
-class GroupLayout:
-    """Reads and writes the actors of a framework's server group.
-
-    This base class is for slime, where `all_engines` holds actor handles or None.
-    """
-
-    def actors(self, group: ServerGroup, span: slice) -> list[ActorHandle | None]:
-        return list(group.all_engines[span])
-
-    def store(self, group: ServerGroup, span: slice, actors: Sequence[ActorHandle | None]) -> None:
-        group.all_engines[span] = actors
-
-    def vacant_entry(self) -> object:
-        return None
-
-    def start(self, group: ServerGroup, span: slice, first_port: int) -> tuple[list[object], int]:
-        """Create the actors in `span`. Return their `init` calls, and the port after those that they will use."""
-        calls, cursors = group.start_engines({0: first_port})
-        return calls, max(cursors.values())
 
 
 class ActorLauncher:
@@ -80,8 +58,7 @@ class ActorLauncher:
         worker_types: The role (such as "prefill") of the server at each URL, which the router needs to know.
     """
 
-    def __init__(self, model: ServedModel, layout: GroupLayout, background: Background) -> None:
-        self.layout = layout
+    def __init__(self, model: ServedModel, background: Background) -> None:
         self.background = background
         self.positions = [
             (group, slice(first, first + group.nodes_per_engine))
@@ -103,17 +80,18 @@ class ActorLauncher:
 
     def _find(self, number: int) -> ActorServer | None:
         group, span = self.positions[number]
-        actors = self.layout.actors(group, span)
+        actors = group.all_engines[span]
         return ActorServer(self, group, span, actors, joined=True) if all(actors) else None
 
     def start(self, number: int, slots: Sequence[Slot]) -> tuple[ActorServer, Future[None]]:
         server = ActorServer(self, *self.positions[number], [], joined=False)
         return server, self.background(lambda: server.start(slots))
 
-    def create_actors(self, group: ServerGroup, span: slice, address: str) -> list[object]:
+    def create_actors(self, group: ServerGroup, address: str) -> list[object]:
         """Create a server's actors on ports that no earlier server had, since a router may still list those."""
         with self._port_locks[address]:
-            calls, after = self.layout.start(group, span, self._next_port.get(address, self._first_port))
+            calls, cursors = group.start_engines({0: self._next_port.get(address, self._first_port)})
+            after = max(cursors.values())
             self._next_port[address] = after if after < _LAST_PORT else _FIRST_PORT
         return calls
 
@@ -125,7 +103,6 @@ class ActorServer:
         self, launcher: ActorLauncher, group: ServerGroup, span: slice, actors: list[ActorHandle], joined: bool
     ) -> None:
         self._launcher = launcher
-        self._layout = launcher.layout
         self._group = group
         self._span = span
         self._actors = actors
@@ -161,8 +138,8 @@ class ActorServer:
             raise ValueError(f"a server needs consecutive GPUs on each node, but Ray assigned {describe_gpus(slots)}")
         self._starting_in = group = self._group_on(slots)
         try:
-            calls = self._launcher.create_actors(group, self._span, slots[0].address)
-            self._actors = self._layout.actors(group, self._span)
+            calls = self._launcher.create_actors(group, slots[0].address)
+            self._actors = group.all_engines[self._span]
             if not self._stopped:
                 ray.get(calls)
                 ray.get([actor.__ray_call__.remote(_set_router, self._group.router_ip) for actor in self._actors])
@@ -182,9 +159,9 @@ class ActorServer:
             bundles[index] = slot.bundle
             gpus[index] = slot.gpu
         entries: list[object] = [False] * len(group.all_engines)
-        entries[self._span] = [self._layout.vacant_entry() for _ in range(group.nodes_per_engine)]
+        entries[self._span] = [None] * group.nodes_per_engine
         args = copy.copy(group.args)
-        Settings(args).server_awaits_weights = not view(args).debug_skip_weight_update
+        Settings(args).server_awaits_weights = True
         placement = slots[0].group, bundles, gpus
         # Without a router address, the server does not register while it has the initial weights.
         return dataclasses.replace(group, args=args, all_engines=entries, pg=placement, router_ip="")
@@ -215,7 +192,7 @@ class ActorServer:
     def _ask_for_ending(self, wait_s: float) -> Probe | None:
         """Return the server's own report of why it exits, or None if it has sent none.
 
-        A Ray call could not fetch the report, because the frameworks' `flush_cache` keeps the actor of a dead server
+        A Ray call could not fetch the report, because slime's `flush_cache` keeps the actor of a dead server
         busy for a minute.
         """
         with contextlib.suppress(NoLiveEngines):  # The actor may be dead too.
@@ -229,7 +206,7 @@ class ActorServer:
 
         A slow or paused server counts as alive.
         """
-        if self._joined and self._layout.actors(self._group, self._span) != self._actors:
+        if self._joined and self._group.all_engines[self._span] != self._actors:
             return "it failed the framework's health check"
         if not self._pings:  # Ray would keep 4 KB of task events for each ping.
             calls = [actor.__ray_call__.options(enable_task_events=False) for actor in self._actors]
@@ -299,14 +276,14 @@ class ActorServer:
         return self._launcher.background(run)
 
     def join(self) -> None:
-        self._layout.store(self._group, self._span, self._actors)
+        self._group.all_engines[self._span] = self._actors
         self._joined = True
 
     def stop(self) -> Future[None]:
         self._stopped = True
         if self._joined:  # The framework may already have put a server of its own there.
-            current = self._layout.actors(self._group, self._span)
-            self._layout.store(self._group, self._span, [None if actor in self._actors else actor for actor in current])
+            current = self._group.all_engines[self._span]
+            self._group.all_engines[self._span] = [None if actor in self._actors else actor for actor in current]
         return self._launcher.background(self._shut_down)
 
     def _shut_down(self) -> None:
@@ -319,35 +296,9 @@ class ActorServer:
         RemoteExits(self._identities, self._nodes).wait(_COMMAND_S)
 
     def _kill(self) -> None:
-        created = self._layout.actors(self._starting_in, self._span) if self._starting_in else self._actors
+        created = self._starting_in.all_engines[self._span] if self._starting_in else self._actors
         for actor in filter(None, created):
             ray.kill(actor)
-
-
-def probe_generation(monitors: Sequence[HealthMonitor]) -> None:
-    """Run the framework's health checks on all servers in parallel.
-
-    Do not call this while servers are paused: a paused SGLang cannot generate, so the check would kill it.
-    """
-    with ThreadPoolExecutor(256) as pool:
-        checks = [
-            pool.submit(monitor._check_engine_health, index, engine)
-            for monitor in monitors
-            if not monitor._server_group.needs_offload
-            for index, engine in enumerate(monitor._server_group.engines)
-        ]
-    for check in checks:
-        check.result()
-
-
-def failures[K](calls: Mapping[K, object], timeout_s: float) -> Iterator[tuple[K, Exception]]:
-    """Wait up to `timeout_s` in total for Ray calls, and yield the key and error of each that fails or times out."""
-    deadline = time.monotonic() + timeout_s
-    for key, call in calls.items():
-        try:
-            ray.get(call, timeout=max(0.1, deadline - time.monotonic()))
-        except ray.exceptions.RayError as error:
-            yield key, error
 
 
 def _whereabouts(actor: Any) -> tuple[str, Identity, str, Link | None]:

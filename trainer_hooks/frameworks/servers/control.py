@@ -79,14 +79,11 @@ class ServerControl(Protocol):
     def drop(self, number: int, cause: str) -> None:
         """Stop a server that has failed a call, so that it is restarted."""
 
-    def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None:
+    def prepare_update(self, rollout_id: int, wait_for_all: bool) -> None:
         """Remove the dead servers from the roster, and add the replacements that are ready.
 
-        Call this before each attempt at a weight update.
-
-        Args:
-            paused: Whether a failed attempt may have left servers paused.
-            wait_for_all: Whether to wait for replacements even if another server is alive.
+        Call this before each attempt at a weight update. With `wait_for_all`, it waits for the replacements even if
+        another server is alive.
 
         Raises:
             NoLiveEngines: No server is alive, and none comes back.

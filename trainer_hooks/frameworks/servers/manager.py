@@ -1,11 +1,10 @@
-"""Mixins that give the rollout manager of slime or Miles a `ServerService`."""
+"""Mixins that give the actor which owns slime's servers a `ServerService`."""
 
 from __future__ import annotations
 
-import asyncio
 import time
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -15,32 +14,15 @@ from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
-from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
 from trainer_hooks.frameworks.servers.proxy import check_proxy
 from trainer_hooks.frameworks.servers.router import recording_routers
 from trainer_hooks.frameworks.servers.service import ServerService
 
-#: Seconds between two checks of whether any server can still come back.
-_POLL_S = 1.0
-
 
 def with_mixin(mixin: type, manager: type) -> type:
     """Derive a class from the framework's rollout manager, in which the methods of `mixin` come first."""
     return manager if issubclass(manager, mixin) else type(manager.__name__, (mixin, manager), {})
-
-
-async def while_servers_can_return(service: ServerService, generation: Awaitable[object]) -> object:
-    """Await `generation`, but raise NoLiveEngines as soon as no server can come back.
-
-    Without this, Miles would draw new prompts for its failed requests forever.
-    """
-    task = asyncio.ensure_future(generation)
-    while not task.done():
-        await asyncio.wait([task], timeout=_POLL_S)
-        if not task.done() and service.failure:
-            raise service.loss(service.failure)
-    return task.result()
 
 
 class WatchingManager:
@@ -50,7 +32,6 @@ class WatchingManager:
     """
 
     args: Namespace
-    _layout = GroupLayout()
     _restarts_servers = False
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
@@ -60,7 +41,7 @@ class WatchingManager:
         began = time.monotonic()
         with recording_routers() as routers:
             super().__init__(args, *more, **named)  # type: ignore[call-arg]
-        self._service = ServerService(self, self._layout, routers, self._restarts_servers, began)  # type: ignore[arg-type]
+        self._service = ServerService(self, routers, self._restarts_servers, began)  # type: ignore[arg-type]
 
     def dispose(self, *given: object, **named: object) -> None:
         if hasattr(self, "_service"):  # A start that has failed may be disposed of too.
@@ -112,16 +93,6 @@ class SupervisingManager(WatchingManager):
         self._service.log("generation_began", timer.began(self._service.count_servers()))
         return timer
 
-    def _checked(self, rollout_id: int, first_version: int, found: Sequence[Any]) -> Sequence[Any]:
-        if not view(self.args).load_debug_rollout_data:
-            self._service.check_samples(rollout_id, found[0], first_version)
-        record_episodes(self.args, rollout_id, found[0])
-        return found
-
-
-class BlockingManager(SupervisingManager):
-    """A `SupervisingManager` for a rollout manager whose `generate` and `eval` are plain methods."""
-
     def generate(self, rollout_id: int) -> object:
         with self._phase("generate"):
             return self._generating(super().generate, rollout_id)  # type: ignore[misc]
@@ -145,40 +116,9 @@ class BlockingManager(SupervisingManager):
     def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
         first_version = self._service.version
         timer = self._start_timer(rollout_id)
-        rollout = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
+        rollout: Sequence[Any] = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
         self._service.log("generation_ended", timer.ended(rollout[0]))
-        return self._checked(rollout_id, first_version, rollout)
-
-
-class AsyncManager(SupervisingManager):
-    """A `SupervisingManager` for a rollout manager whose `generate` and `eval` are coroutines."""
-
-    async def generate(self, rollout_id: int) -> object:
-        with self._phase("generate"):
-            return await self._generating(super().generate(rollout_id))  # type: ignore[misc]
-
-    async def eval(self, rollout_id: int, *more: object, **named: object) -> object:
-        evaluation = super().eval(rollout_id, *more, **named)  # type: ignore[misc]
-        if view(self.args).eval_uses_snapshots:  # It runs beside training, on other servers.
-            return await evaluation
-        timer = self._start_timer(rollout_id, evaluation=True)
-        result = await self._generating(evaluation)
-        self._service.log("generation_ended", timer.ended() | take_scores(rollout_id))
-        return result
-
-    async def _generating(self, generation: Awaitable[object]) -> object:
-        self._service.begin_generation()
-        try:
-            return await while_servers_can_return(self._service, generation)
-        except Exception as error:
-            self._service.explain(error)
-            raise
-        finally:
-            await asyncio.to_thread(self._service.end_generation)
-
-    async def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
-        first_version = self._service.version
-        timer = self._start_timer(rollout_id)
-        rollout = await super()._get_rollout_data(rollout_id)  # type: ignore[misc]
-        self._service.log("generation_ended", timer.ended(rollout[0]))
-        return self._checked(rollout_id, first_version, rollout)
+        if not view(self.args).load_debug_rollout_data:
+            self._service.check_samples(rollout_id, rollout[0], first_version)
+        record_episodes(self.args, rollout_id, rollout[0])
+        return rollout

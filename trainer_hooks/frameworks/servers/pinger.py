@@ -13,13 +13,18 @@ import math
 import time
 from argparse import Namespace
 from concurrent.futures import Future, wait
+from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from megatron_rollout.runtime.threads import in_daemon_thread
+from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import wants_megatron
-from trainer_hooks.frameworks.servers.states import SILENCE_S, Silence
 
+#: The default of --rollout-silence-timeout.
+SILENCE_S = 120.0
+#: A server is probed at least this often, unless the supervisor's own process is paused.
+_OBSERVED_S = 5.0
 #: Seconds between an answer and the next ping, and the timeout of one request.
 PING_S = 5.0
 _REPLY_S = 60.0
@@ -27,6 +32,25 @@ _REPLY_S = 60.0
 _STEP_S = 300.0
 #: The requests of all `GenerationCheck`s that have not been answered.
 _UNDER_WAY: set[Future[int]] = set()
+
+
+@dataclass
+class Silence:
+    """Measures for how long a server has continuously left pings unanswered."""
+
+    _owed: Stopwatch | None = None
+
+    def check(self, owes_reply: bool, now: float, limit_s: float) -> str:
+        """Record whether a ping is unanswered. Return a cause of death if that has lasted for `limit_s`, or else ""."""
+        if not owes_reply:
+            self._owed = None
+            return ""
+        if self._owed is None:
+            self._owed = Stopwatch(_OBSERVED_S)
+            self._owed.restart(now)
+        if self._owed.read(now) < limit_s:
+            return ""
+        return f"it has answered no request for {limit_s:g} s (--rollout-silence-timeout)"
 
 
 class Pinger:

@@ -1,4 +1,4 @@
-"""Start and check `megatron-rollout-server` where an RL framework would start `sglang.launch_server`."""
+"""Run `megatron-rollout-server` as a child of slime's engine actor, which would start `sglang.launch_server`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ import contextlib
 import json
 import logging
 import os
-import shlex
 import socket
 import ssl
 import subprocess
-import sys
 import threading
 import time
 from argparse import Namespace
@@ -19,27 +17,24 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.config.engine import ENGINE_FLAGS
-from megatron_rollout.config.flags import server_words
-from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
-from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.serve.exits import NOT_FINITE
-from megatron_rollout.serve.ignored_flags import NO_WARNINGS
-from megatron_rollout.serve.speculation_flags import BY_DEFAULT
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.admin_token import admin_token
-from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
+from trainer_hooks.frameworks.auth import authorize_engine_actor
 from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.servers.command import (
+    SERVER_MODULE,
+    check_backend,
+    check_release,
+    server_command,
+    token_variables,
+)
 from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS
-from trainer_hooks.frameworks.servers.interpreter import check_version, compare_version
-from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
+from trainer_hooks.frameworks.servers.interpreter import check_version
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import Probe
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 logger = logging.getLogger(__name__)
 
-_MODULE = "megatron_rollout.serve"
 _POLL_S = 0.05
 _CONNECT_S = 10.0
 #: The exit statuses of `env` for a command that is not executable or does not exist.
@@ -47,101 +42,12 @@ _CANNOT_EXECUTE = (126, 127)
 #: The SSL context for clients of our own servers, which speak plain HTTP. With the default context, each client would
 #: load all certificates, in about 0.1 s.
 _NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-#: With any of these options, a server may wake up without getting a full weight update, because its model is frozen or
-#: it gets only an adapter.
-_NEED_A_COPY = (
-    "sglang_enable_weights_cpu_backup",
-    "sglang_config",
-    "eval_num_gpus",
-    "lora_rank",
-    "lora_adapter_path",
-    "debug_rollout_only",
-    "debug_skip_weight_update",
-)
-
-
-def token_variables(args: Namespace) -> dict[str, str]:
-    """Return the environment variables that give a server its tokens. Every user could read them on a command line."""
-    tokens = {TOKEN_VARIABLE: token_of(args), ADMIN_TOKEN_VARIABLE: admin_token()}
-    return {name: token for name, token in tokens.items() if token}
-
-
-def server_command(args: Namespace) -> list[str]:
-    """Return the part of the server's command line before SGLang's flags: environment, interpreter and our own flags."""
-    python = view(args).rollout_python
-    unset = [name for name in (TOKEN_VARIABLE, ADMIN_TOKEN_VARIABLE) if name not in token_variables(args)]
-    unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
-    command = ["env", *(word for name in unset for word in ("-u", name))]
-    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", NO_WARNINGS, BY_DEFAULT]
-    command += server_words(ENGINE_FLAGS, args)
-    if (stages := args.rollout_pipeline_model_parallel_size) is not None:
-        command += ["--rollout-pipeline-model-parallel-size", str(stages)]
-    if timeout := view(args).rollout_request_timeout:
-        command += ["--request-timeout", str(timeout)]
-    if Settings(args).server_awaits_weights:  # The supervisor sets this.
-        command += ["--await-weights"]
-    return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
-
-
-def _updates_all_after_sleep(args: Namespace) -> bool:
-    """Return whether the framework sends all weights to every server after each offload, so servers need not keep them."""
-    return bool(view(args).offload_rollout) and not any(view(args)[name] for name in _NEED_A_COPY)
-
-
-def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: object, **named: object) -> str:
-    """Build the framework's shell command for an engine, with `command` in place of SGLang's launcher.
-
-    Raises:
-        ValueError: The framework does not start `sglang.launch_server`.
-    """
-    words = shlex.split(launch_command(*given, **named))
-    if "sglang.launch_server" not in words:
-        raise ValueError(
-            f"--rollout-backend megatron: the framework starts no sglang.launch_server but {shlex.join(words)}"
-        )
-    return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
 
 
 def server_client(url: str, token: str | None, timeout_s: float) -> httpx.Client:
     """Return a client for a server that this run has started."""
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     return httpx.Client(base_url=url, headers=headers, timeout=timeout_s, trust_env=False, verify=_NO_CERTIFICATES)
-
-
-def check_backend(url: str, api_key: str | None = None, args: Namespace | None = None) -> None:
-    """Raise RuntimeError unless the engine at `url` is a Megatron server that can receive the trainer's weights.
-
-    Different versions or backends of NCCL cannot connect. That is an error if the framework's options `args` broadcast
-    every weight update, and otherwise a warning.
-    """
-    from megatron_rollout.runtime.device import nccl_backend, nccl_version  # The framework must import torch first.
-
-    headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
-    answer = httpx.get(f"{url}/server_info", headers=headers, timeout=30.0, trust_env=False)
-    backend = answer.json().get("backend", "sglang")
-    if backend != "megatron":
-        raise RuntimeError(
-            f"--rollout-backend megatron, but the engine at {url} is {backend}: this framework version is not supported"
-        )
-    _check_release(url, answer.json())
-    if fingerprint := answer.json().get("true_on_policy"):
-        compare_in_job(f"the server at {url}", fingerprint)
-    trainer = nccl_version()
-    server = answer.json().get("nccl_version")
-    problem, remedy = backend_mismatch(nccl_backend(), answer.json().get("nccl_backend")), BACKEND_REMEDY
-    if not problem and trainer and server and trainer != server:
-        problem = f"the trainer has NCCL {trainer}, the server at {url} has {server}, so weights cannot be broadcast"
-        remedy = "Install the trainer's NCCL version in the environment of --rollout-python."
-    if problem:
-        if args is not None and always_broadcasts(args):
-            raise RuntimeError(f"{problem}. {remedy}")
-        if args is not None and view(args).num_trainer_cells and view(args).update_weight_transport in (None, "nccl"):
-            problem += ", and the run will end if a trainer cell has to update the servers of a dead cell"
-        logger.warning("%s. %s", problem, remedy)
-
-
-def _check_release(url: str, server_info: Mapping[str, Any]) -> None:
-    compare_version(f"a server on {httpx.URL(url).host}", server_info.get("plugin_version", "an unknown release"))
 
 
 def refuses(url: str) -> bool:
@@ -171,9 +77,9 @@ class StandbyServer:
 
     def __init__(self, args: Namespace, ranks: int) -> None:
         command = server_command(args)
-        self._launcher = command[: command.index(_MODULE) + 1]
+        self._launcher = command[: command.index(SERVER_MODULE) + 1]
         self._environment = dict(os.environ)
-        words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), view(args).hf_checkpoint]
+        words = [*self._launcher[:-1], f"{SERVER_MODULE}.standby", str(ranks), view(args).hf_checkpoint]
         self.process, self.channel = _spawn(words, token_variables(args))
 
     def become(self, words: Sequence[str]) -> bool:
@@ -193,7 +99,7 @@ class StandbyServer:
 
 
 class Server:
-    """A server that runs as a child process, with the parts of `multiprocessing.Process` that the frameworks use."""
+    """A server that runs as a child process, with the parts of `multiprocessing.Process` that slime uses."""
 
     def __init__(
         self,
@@ -234,7 +140,7 @@ class Server:
             while self.is_alive():
                 try:
                     if client.get("/health_generate").status_code == httpx.codes.OK:
-                        return _check_release(url, client.get("/server_info").raise_for_status().json())
+                        return check_release(url, client.get("/server_info").raise_for_status().json())
                 except httpx.TransportError:
                     pass  # It is not listening yet.
                 time.sleep(_POLL_S)
@@ -290,7 +196,7 @@ class Server:
 
 
 class ServerActor:
-    """A mixin for a framework's engine actor whose `process` is a Megatron server."""
+    """A mixin for slime's engine actor whose `process` is a Megatron server."""
 
     process: Any
     #: The spare server of this process, if the actor is a warm spare.
@@ -326,14 +232,13 @@ class ServerActor:
 
 def use_our_server(args: Namespace, start: Callable[[Any], Server]) -> None:
     """Make the framework call `start` where it would launch SGLang. Call this in the engine actor."""
-    targets = adapter().targets
 
-    class ServerArgs(targets.server_args.get()):  # type: ignore[misc]
+    class ServerArgs(SlimeTargets.server_args.get()):  # type: ignore[misc]
         def __post_init__(self) -> None: ...
 
     authorize_engine_actor(args)
-    targets.server_args.replace(ServerArgs, reason="SGLang would look for a GPU, and adapt the options to it.")
-    targets.launch_server.replace(start, reason="Start the Megatron server instead of SGLang.")
+    SlimeTargets.server_args.replace(ServerArgs, reason="SGLang would look for a GPU, and adapt the options to it.")
+    SlimeTargets.launch_server.replace(start, reason="Start the Megatron server instead of SGLang.")
 
 
 def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Server:
@@ -346,8 +251,6 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
         for name in names
         if (value := getattr(options, name)) not in (None, False, [], OUR_DRAFTS, getattr(defaults, name))
     }
-    if view(args).lora_adapter_path:  # The trainer loads that adapter, and sends it before the first rollout.
-        non_default.pop("lora_paths", None)
     non_default["host"] = str(options.host).strip("[]")
     if options.node_rank:  # Only the first node's process answers over HTTP.
         check_version(args)

@@ -1,8 +1,7 @@
-"""Control a router (sglang-router or Miles' own) for the supervisor, and hold its clients' requests during an outage."""
+"""Control sglang-router for the supervisor, and hold its clients' requests during an outage."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import importlib.util
 import multiprocessing
@@ -16,15 +15,11 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.distributed.ports import base_url
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.runtime.threads import Background
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.option_view import view
 
 _REQUEST_S = 5.0
-_ABORT_POLL_S = 0.5
 
 
 @dataclass
@@ -36,36 +31,8 @@ class RouterProcess:
     options: Namespace
 
 
-def extend_retries(args: Namespace) -> None:
-    """Make sglang-router retry a request for 5 s instead of 0.4 s, unless the user has set its retry options.
-
-    The router may pick the dead server again for a retry, so it needs more of them.
-    """
-    if (view(args).router_retry_max_retries, view(args).router_retry_max_backoff_ms) == (5, 30_000):
-        args.router_retry_max_retries, args.router_retry_max_backoff_ms = 12, 1000
-
-
-def hold_requests(wait: Callable[[Any], Awaitable[None]], is_dead: Callable[[str], bool] = lambda url: False) -> None:
-    """Make the asynchronous HTTP clients of this process await `wait(url)` before each request.
-
-    An /abort_request is answered with success as soon as `is_dead(base URL)` is true. Miles sends one to each server
-    after every rollout, and would otherwise make 60 attempts of two minutes each at an unresponsive server.
-    """
-
-    @wrapper_of("httpx.AsyncClient", "send")
-    async def abort_while_alive(original: Original, client: object, request: httpx.Request, **named: object) -> object:
-        """Stop aborting the requests of a dead server."""
-        if request.url.path != "/abort_request":
-            return await original(client, request, **named)
-        server = base_url(request.url.host, request.url.port or 80)
-        sending = asyncio.ensure_future(original(client, request, **named))
-        try:
-            while not is_dead(server):
-                if (await asyncio.wait([sending], timeout=_ABORT_POLL_S))[0]:
-                    return sending.result()
-        finally:
-            sending.cancel()
-        return httpx.Response(httpx.codes.OK, json={}, request=request)
+def hold_requests(wait: Callable[[Any], Awaitable[None]]) -> None:
+    """Make the asynchronous HTTP clients of this process await `wait(url)` before each request."""
 
     def hold(client: str, method: str, url_of: Callable[..., object]) -> None:
         if importlib.util.find_spec(client.partition(".")[0]):
@@ -91,7 +58,7 @@ def recording_routers() -> Iterator[dict[int, RouterProcess]]:
         construct(process, *given, **named)
         if getattr(named.get("target"), "__name__", "") == "run_router":
             (options,) = named["args"]
-            routers[adapter().router_port(options)] = RouterProcess(process, named["target"], options)
+            routers[int(options.port)] = RouterProcess(process, named["target"], options)
 
     with contextlib.ExitStack() as patches:
         wrapper_of(BaseProcess, "__init__", until=patches)(record)
@@ -119,8 +86,6 @@ class HttpRouter:
         self._worker_types = worker_types
         self._background = background
         self._http = httpx.Client(base_url=url, timeout=_REQUEST_S, trust_env=False)
-        self._has_workers_route = not adapter().has_own_router(args)
-        self._left_to_health_check: set[str] = set()
 
     @property
     def restartable(self) -> bool:
@@ -140,8 +105,7 @@ class HttpRouter:
         self._child.process = process
 
     def change(self, add: Sequence[str], remove: Sequence[str]) -> Future[set[str]]:
-        change = self._change_workers if self._has_workers_route else self._change_list
-        return self._background(lambda: change(add, remove))
+        return self._background(lambda: self._change_workers(add, remove))
 
     def _change_workers(self, add: Sequence[str], remove: Sequence[str]) -> set[str]:
         """Add and remove workers through `/workers`, and return the URLs that the router then lists.
@@ -158,12 +122,8 @@ class HttpRouter:
 
     def _workers(self) -> list[tuple[str, str]]:
         """Return each worker's URL and ID. A router that is aware of attention DP lists one per rank, as URL@RANK."""
-        reply = self._http.get("/workers")
-        if reply.status_code == httpx.codes.NOT_FOUND:
-            self._has_workers_route = False
-        return [
-            (worker["url"].partition("@")[0], worker["id"]) for worker in reply.raise_for_status().json()["workers"]
-        ]
+        workers = self._http.get("/workers").raise_for_status().json()["workers"]
+        return [(worker["url"].partition("@")[0], worker["id"]) for worker in workers]
 
     def _registration(self, url: str) -> dict[str, object]:
         worker: dict[str, object] = {"url": url, "worker_type": self._worker_types[url]}
@@ -173,15 +133,3 @@ class HttpRouter:
             options = self._http.get(f"{url}/server_info").raise_for_status().json()
             worker["bootstrap_port"] = options["disaggregation_bootstrap_port"]
         return worker
-
-    def _change_list(self, add: Sequence[str], remove: Sequence[str]) -> set[str]:
-        """Add and remove workers through the routes of Miles' router and of old sglang-routers, and return the listed URLs.
-
-        A router that the user runs may be unable to remove workers, so removed ones are left out of the result anyway.
-        """
-        self._left_to_health_check = (self._left_to_health_check | set(remove)) - set(add)
-        for url in remove:
-            self._http.post("/remove_worker", params={"url": url})
-        for url in add:
-            self._http.post("/add_worker", params={"url": url})
-        return set(self._http.get("/list_workers").raise_for_status().json()["urls"]) - self._left_to_health_check

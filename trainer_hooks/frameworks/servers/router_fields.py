@@ -6,12 +6,10 @@ import contextlib
 import logging
 import time
 from argparse import Namespace
-from collections.abc import Iterator
 
 import httpx
 
 from megatron_rollout.types import FIELDS_PROBE
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.server_protocols import ServedModel
 
@@ -34,7 +32,10 @@ _PROBES = {
 
 
 def check_router(args: Namespace, model: ServedModel) -> None:
-    """Raise RuntimeError if the model's router drops a field that this run needs. For custom functions, only warn."""
+    """Warn if the run has its own rollout code, and the model's router drops request fields."""
+    paths = view(args).rollout_function_path, view(args).custom_generate_function_path
+    if not (custom_paths := [path for path in paths if path and not path.startswith("slime.")]):
+        return
     url = f"http://{model.router_ip}:{model.router_port}"
     try:
         dropped = {route: _dropped_fields(url + route, body) for route, body in _PROBES.items()}
@@ -43,15 +44,7 @@ def check_router(args: Namespace, model: ServedModel) -> None:
             "The router at %s forwarded no test request, so it is unknown whether it drops request fields", url
         )
         return
-    if lost := [
-        f"{field} on {route}, which {flag} needs" for flag, route, field in _needs(args) if field in dropped[route]
-    ]:
-        raise RuntimeError(
-            f"the router drops {'; '.join(lost)}. Add --use-miles-router, or use the router of Miles' image"
-        )
-    paths = [view(args).rollout_function_path, view(args).custom_generate_function_path]
-    custom_paths = [path for path in paths if path and not path.startswith(f"{adapter().package}.")]
-    if any(dropped.values()) and custom_paths:
+    if any(dropped.values()):
         fields = "; ".join(f"{', '.join(names)} on {route}" for route, names in dropped.items() if names)
         logger.warning(
             "The router drops %s. If %s sends any of these, use another router", fields, " or ".join(custom_paths)
@@ -67,15 +60,3 @@ def _dropped_fields(url: str, body: dict[str, object]) -> list[str]:
                 return sorted({*body, *(_SAMPLING if "sampling_params" in body else ())} - set(arrived))
         time.sleep(0.5)
     raise TimeoutError
-
-
-def _needs(args: Namespace) -> Iterator[tuple[str, str, str]]:
-    """Yield (option, route, field) for each request field that an option needs and that no server flag can replace.
-
-    Only Miles has such options.
-    """
-    options = view(args)
-    if options.use_session_server:
-        yield from (("--use-session-server", _CHAT, field) for field in ("input_ids", "return_meta_info"))
-    if options.opd_topk_per_position and options.opd_top_k_strategy in ("only-teacher", "union", "xor"):
-        yield "--opd-topk-per-position", _GENERATE, "token_ids_logprob_positions"

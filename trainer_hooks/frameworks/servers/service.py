@@ -1,4 +1,4 @@
-"""Run the supervisors in the framework's rollout manager, and let the manager and the driver wait for them."""
+"""Run the supervisors in slime's rollout manager, and let the manager and the driver wait for them."""
 
 from __future__ import annotations
 
@@ -25,14 +25,13 @@ from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.server_losses import NoLiveEngines, WeightsNotFinite
 from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
-from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, probe_generation
+from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
-from trainer_hooks.frameworks.servers.pinger import finish_generation_checks
+from trainer_hooks.frameworks.servers.pinger import SILENCE_S, finish_generation_checks
 from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess, hold_requests
 from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
-    SILENCE_S,
     Memory,
     Probe,
     ServerProcess,
@@ -69,17 +68,11 @@ class ServerService:
     """
 
     def __init__(
-        self,
-        manager: RolloutManager,
-        layout: GroupLayout,
-        routers: Mapping[int, RouterProcess],
-        restarts: bool,
-        began: float | None = None,
+        self, manager: RolloutManager, routers: Mapping[int, RouterProcess], restarts: bool, began: float | None = None
     ) -> None:
         self.stopped = threading.Event()
         self.on_leave: Callable[[str], None] = lambda url: None
         self.on_join: Callable[[str], None] = lambda url: None
-        self._manager = manager
         self._began = began
         self._args = manager.args
         self._changed = threading.Condition()
@@ -92,7 +85,7 @@ class ServerService:
         #: The adaptive timeouts of the calls that release or resume GPU memory, by method and tags.
         self._memory_limits: dict[tuple[str, ...], AdaptiveTimeout] = defaultdict(lambda: command_limit(self._args))
         self._supervisors = {
-            (model.router_ip.strip("[]"), int(model.router_port)): self._supervise(model, layout, routers, restarts)
+            (model.router_ip.strip("[]"), int(model.router_port)): self._supervise(model, routers, restarts)
             for model in manager.servers.values()
         }
         self.policy = None
@@ -115,11 +108,9 @@ class ServerService:
         self._hold_requests()
         threading.Thread(target=self._run, name="server-supervisor", daemon=True).start()
 
-    def _supervise(
-        self, model: ServedModel, layout: GroupLayout, routers: Mapping[int, RouterProcess], restarts: bool
-    ) -> ServerSupervisor:
+    def _supervise(self, model: ServedModel, routers: Mapping[int, RouterProcess], restarts: bool) -> ServerSupervisor:
         args = self._args
-        launcher = ActorLauncher(model, layout, self._background)
+        launcher = ActorLauncher(model, self._background)
         # A new router would lack the external servers, which are not supervised.
         child = None if view(args).rollout_external else routers.get(int(model.router_port))
         url = f"http://{model.router_ip}:{model.router_port}"
@@ -202,7 +193,7 @@ class ServerService:
 
     # For the rollout manager
 
-    def check(self) -> None:
+    def find_deaths(self) -> None:
         """Probe all servers now."""
         with self._changed:
             for supervisor in self._supervisors.values():
@@ -211,7 +202,6 @@ class ServerService:
 
     def offload(self, tags: Sequence[str] | None = None) -> None:
         """Release the servers' GPU memory for a colocated trainer, after any replacement on those GPUs has started."""
-        self._manager.health_monitoring_pause()
         with self._changed:
             for supervisor in self._supervisors.values():
                 supervisor.set_memory(supervisor.memory - frozenset(tags or ALL_MEMORY), offloaded=True)
@@ -340,7 +330,7 @@ class ServerService:
             if supervisor and (failure := supervisor.broken_weights or self._rescue_failure):
                 raise self.loss(failure)  # The router would retry each attempt for seconds.
 
-        hold_requests(served, lambda url: url in self.dead_urls)
+        hold_requests(served)
 
     def _holds(self, supervisor: ServerSupervisor) -> bool:
         return not (self.stopped.is_set() or self._rescue_failure) and (self._rescuing or supervisor in self._holding)
@@ -372,28 +362,21 @@ class ServerService:
             if self.policy is not None and self.policy.servers:
                 self.policy.follow_hardware(places)
 
-    def find_deaths(self) -> None:
-        self.check()
-
     def drop(self, number: int, cause: str) -> None:
         if self.policy is not None:
             server = self.policy.servers[number]
             self._drop(self.policy, server, server.process, cause)
 
-    def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None:
+    def prepare_update(self, rollout_id: int, wait_for_all: bool) -> None:
         if (policy := self.policy) is None:
             return
-        self._manager.health_monitoring_pause()
         with self._changed:
             if self._began is not None:  # The framework may have waited for its servers until this first update.
                 policy.start_limit.observe(time.monotonic() - self._began)
                 self._began = None
             policy.rollout_id = rollout_id
             policy.begin_update()
-        if self._manager._health_monitors and not paused:
-            self.check()
-            probe_generation(self._manager._health_monitors)
-        self.check()
+        self.find_deaths()
         self._wait(lambda: policy.failure or policy.admit(wait_for_all), self._limit_s)
         if policy.servers and not any(server.joined for server in policy.servers):
             raise self.loss(policy.failure or f"no rollout server came back within {self._limit_s:g} s")
@@ -429,8 +412,6 @@ class ServerService:
             if view(self._args).offload_rollout and self.policy and not failure:
                 self._call_colocated([self.policy], "resume_memory_occupation", ["kv_cache", "cuda_graph"])
                 self._set_policy_memory(ALL_MEMORY)
-            for monitor in self._manager._health_monitors:
-                monitor.resume()
         finally:
             with self._changed:
                 if self.policy is not None:

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from trainer_hooks.cells.supervision.hardware import Slot
-from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.restarts import RestartBudget
+from trainer_hooks.frameworks.servers.pinger import Silence
 
 #: The parts of a server's GPU memory, by SGLang's tags.
 type Memory = frozenset[str]
@@ -20,10 +20,6 @@ type ServerSlots = Sequence[Slot] | None
 
 #: Seconds within which a server exits after one of its ranks has died.
 EXIT_S = 10.0
-#: The default of --rollout-silence-timeout.
-SILENCE_S = 120.0
-#: A server is probed at least this often, unless the supervisor's own process is paused.
-_OBSERVED_S = 5.0
 #: The event kind for a replacement that was stopped before it entered service. Only the ledger records it.
 START_FAILED = "start_failed"
 ALL_MEMORY: Memory = frozenset({"weights", "kv_cache", "cuda_graph"})
@@ -47,25 +43,6 @@ class Probe(NamedTuple):
     non_finite: bool = False
     stacks: str = ""
     timed_out: bool = False
-
-
-@dataclass
-class Silence:
-    """Measures for how long a server has continuously left pings unanswered."""
-
-    _owed: Stopwatch | None = None
-
-    def check(self, owes_reply: bool, now: float, limit_s: float) -> str:
-        """Record whether a ping is unanswered. Return a cause of death if that has lasted for `limit_s`, or else ""."""
-        if not owes_reply:
-            self._owed = None
-            return ""
-        if self._owed is None:
-            self._owed = Stopwatch(_OBSERVED_S)
-            self._owed.restart(now)
-        if self._owed.read(now) < limit_s:
-            return ""
-        return f"it has answered no request for {limit_s:g} s (--rollout-silence-timeout)"
 
 
 class ServerProcess(Protocol):

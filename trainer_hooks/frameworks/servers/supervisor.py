@@ -1,11 +1,11 @@
-"""The supervisor of one model's rollout servers, for slime and Miles alike. It has no threads and does no I/O.
+"""The supervisor of one model's rollout servers. It has no threads and does no I/O.
 
 Every call of `reconcile` compares what is wanted with what was observed, and takes the next step for each difference:
 
     DOWN -> STARTING -> WAITING -> (a copy of another server's weights, or UPDATING) -> SERVING
 
 A failure in any state leads to DOWN. No step is assumed to have worked, so a step that was lost is simply repeated.
-`service.py` runs this class in the framework's rollout manager.
+`service.py` runs this class in slime's rollout manager.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import RestartBudget, RestartPolicy, StartLimit
+from trainer_hooks.frameworks.servers.pinger import SILENCE_S, Silence
 from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
 from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
-    SILENCE_S,
     START_FAILED,
     Memory,
     PendingStep,
@@ -32,7 +32,6 @@ from trainer_hooks.frameworks.servers.states import (
     ServerProcess,
     ServerSlots,
     ServerState,
-    Silence,
     SupervisedServer,
 )
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
-from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
+from trainer_hooks.frameworks.trainer_protocols import flattened
 
 
 def retry_in_manager(args: Namespace) -> None:

@@ -20,18 +20,13 @@ from megatron_rollout.patches import Original, patch, wrapper_of
 from megatron_rollout.refit.checksums import tensor_checksum
 from megatron_rollout.runtime.device import preload
 from megatron_rollout.runtime.fault_injection import fault_point
-from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.rank import hooks
-from trainer_hooks.frameworks.rank.engine_guard import (
-    EngineGuard,
-    EngineHandles,
-    EngineLost,
-    EngineProxy,
-)
+from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineHandles, EngineLost, EngineProxy
 from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
-from trainer_hooks.frameworks.stored_batch import Shard
+from trainer_hooks.frameworks.stored_batch import Shard, without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 
 
@@ -79,12 +74,6 @@ def read_shards(rank: FrameworkRank) -> None:
         return original(rollout_data_ref, dp_rank, dp_size) | columns
 
 
-def install_guard(guard: EngineGuard) -> None:
-    """Patch slime's weight updaters in this process."""
-    guard.install()
-    SlimeTargets.repack_weights.wrapper()(guard.repack_all)
-
-
 class SlimeRank(FrameworkRank):
     """A rank of slime's trainer that sends weights only to its own cell's engines."""
 
@@ -106,8 +95,19 @@ class SlimeRank(FrameworkRank):
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
             self._guard = EngineGuard(self.weight_updater, 0.8 * self.timeouts.last_cell_s)
-            install_guard(self._guard)
+            self._guard.install()
         return start
+
+    @ray.method(concurrency_group="health")
+    def abort_update(self, reason: str) -> None:
+        """Abort the current weight update, if there is one, so that this rank stops waiting for its servers."""
+        if Phase.REFIT in self._phases:
+            self._guard.fail(TimeoutError(reason))
+
+    def _get_rollout_data(self, *arguments: object) -> Batch:
+        data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
+        self.rows = data.get("partition", self.rows)  # Otherwise `read_shards` has noted it.
+        return without_filler_reward(data)
 
     def new_backups(self, weights: Callable[[], object]) -> Any:
         return SlimeTargets.backups.get()(weights)
@@ -138,15 +138,12 @@ class SlimeRank(FrameworkRank):
             replay.forward_index += num_microbatches
             replay.backward_index += num_microbatches
 
-    def push(
-        self, version: int, engines: Sequence[ActorHandle | None], lock: object, *columns: Sequence[Any]
-    ) -> dict[str, str]:
+    def push(self, version: int, engines: Sequence[ActorHandle | None], *columns: Sequence[Any]) -> dict[str, str]:
         """Run slime's `update_weights` for the given engines, and leave them paused.
 
         Args:
             version: The weight version before this update.
             engines: Engine handles, colocated ones first. A dead colocated engine is None.
-            lock: The lock that serializes the broadcasts of this cell's pipeline stages. None selects a `CellLock`.
             *columns: The engines' GPU counts, GPU offsets within the cell, and parallel configurations.
 
         Returns:
@@ -167,7 +164,7 @@ class SlimeRank(FrameworkRank):
         actor_ids = tuple("" if engine is None else engine._actor_id.hex() for engine in engines)
         num_new = len(engines) if actor_ids != self._holds else 0
         proxies = [EngineProxy(engine) for engine in engines]
-        manager = EngineHandles((proxies, self._guard.lock if lock is None else lock, num_new, *columns))
+        manager = EngineHandles((proxies, self._guard.lock, num_new, *columns))
         updater = self.weight_updater
         checksums: dict[str, str] = {}
         self._holds = ()  # Reconnect after any error.

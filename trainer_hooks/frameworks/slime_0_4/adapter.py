@@ -4,29 +4,30 @@ from __future__ import annotations
 
 import copy
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.adapter import Adapter, NamedTensors
 from trainer_hooks.frameworks.launcher.framework_classes import submit_by_shell
+from trainer_hooks.frameworks.launcher.start_check import StartCheck
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import common_problems, group_problems
-from trainer_hooks.frameworks.options.lean_steps import given_flags
+from trainer_hooks.frameworks.releases.installed import Installed
 from trainer_hooks.frameworks.slime_0_4.draft_model import keep_draft_model
 from trainer_hooks.frameworks.slime_0_4.faults import FAULTS
 from trainer_hooks.frameworks.slime_0_4.rules import RULES
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
+from trainer_hooks.frameworks.targets import Feature
 
 #: The options of features that slime does not have.
 _NEVER_IN_SLIME = """
     ci_inject_rollout_data_path debug_skip_weight_update eval_num_gpus eval_uses_snapshots ft_components fully_async
     indep_dp lora_adapter_path lora_alpha lora_rank lora_type max_weight_staleness megatron_to_hf_mode
     multi_lora offload_train_target opd_top_k_strategy opd_topk_per_position rollout_submission_granularity
-    save_debug_event_data
-    save_trigger_sentinel target_modules true_on_policy_mode use_dynamic_global_batch_size use_rollout_indexer_replay
-    use_session_server
+    save_debug_event_data save_trigger_sentinel true_on_policy_mode use_dynamic_global_batch_size
+    use_rollout_indexer_replay use_session_server
 """
 
 
@@ -41,17 +42,18 @@ class SlimeAdapter(Adapter):
     absent_options: Mapping[str, object] = dict.fromkeys(_NEVER_IN_SLIME.split()) | {
         "update_weight_start_version": None,  # slime sets it while it runs.
         "prefill_num_servers": None,  # Its parser does not run in a launch without servers.
-        # These three options are Miles', and slime always behaves so.
+        # These two options are Miles', and slime always behaves so.
         "keep_old_actor": False,
         "rollout_global_dataset": True,
-        "update_weights_interval": 1,
     }
     rollout_functions = ("slime.rollout.sglang_rollout.generate_rollout",)
     data_sources = ("slime.data.data_source.",)
     tis_module = "slime.backends.megatron_utils.loss"
     #: A Hugging Face model, or slime's pointer to a branch.
     model_files = ("config.json", "rollout/current.json")
-    saved_mark = "update_weight_transport"
+    saved_marks = ("update_weight_transport",)
+    export_hook = "trainer_hooks.frameworks.slime_0_4.export.stage_exports"
+    low_memory_hook = "trainer_hooks.frameworks.rank.low_memory.install"
     #: The critic's --load and --save, once the launcher has chosen them.
     _critic_directories: dict[str, str | None] | None = None
 
@@ -135,37 +137,25 @@ class SlimeAdapter(Adapter):
     def use_sglang(self, args: Namespace) -> None:
         keep_draft_model(args)
 
-    def accepts_tis_function(self, args: Namespace) -> bool:
-        return not args.use_score_centering
+    def use_rollouts_ahead(self, args: Namespace) -> None:
+        from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
+
+        use_rollouts_ahead(args)
+
+    def check_start(self, args: Namespace, features: Collection[Feature]) -> Callable[[], None]:
+        started = {Feature.CELLS} if view(args).rollout_external else {Feature.CELLS, Feature.ROLLOUTS}
+        installed = Installed(self)
+        if not (started := started & {*features}):
+            return super().check_start(args, features)
+        check = StartCheck(installed, args, started)
+        if installed.has(Feature.START_CHECK):
+            check.install(self.targets.complete_start)
+        return check.warn_if_skipped
 
     def use_trainer_cells(self, args: Namespace) -> None:
         from trainer_hooks.frameworks.slime_0_4.startup import use_trainer_cells
 
         use_trainer_cells(args)
-
-    def further_tokens(self, args: Namespace, batch: Mapping[str, Any], logits: Any, until: ExitStack) -> Any:
-        from trainer_hooks.frameworks.slime_0_4.score_centering import top_tokens
-
-        return top_tokens(args, batch, logits, until) if args.use_score_centering else None
-
-    def has_old_logprob_pass(self, args: Namespace) -> bool:
-        return bool(self.needing_old_logprobs(args))
-
-    def needing_old_logprobs(self, args: Namespace) -> list[str]:
-        """Return the options with which slime does not reuse the training pass's logprobs on its own."""
-        options = view(args)
-        steps = args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
-        return given_flags(
-            {
-                "--num-steps-per-rollout" if options.num_steps_per_rollout else "--global-batch-size": steps > 1,
-                "--loss-type": args.loss_type != "policy_loss",
-                "--kl-coef": args.kl_coef,
-                "--get-mismatch-metrics": args.get_mismatch_metrics,
-                f"--advantage-estimator {args.advantage_estimator}": args.advantage_estimator in ("ppo", "gspo"),
-                "--use-opd": options["use_opd"],
-                "--use-routing-replay": args.use_routing_replay and not args.use_rollout_routing_replay,
-            }
-        )
 
 
 def _group_problems(args: Namespace) -> Iterable[str]:

@@ -11,9 +11,9 @@ from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import Original, patched
-from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
+from trainer_hooks.frameworks.trainer_protocols import flattened
 
 
 def without_open_groups(source: type) -> type:

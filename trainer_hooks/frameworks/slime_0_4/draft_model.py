@@ -9,8 +9,7 @@ import importlib
 from argparse import Namespace
 from typing import Any
 
-from trainer_hooks.frameworks.imported_names import replace_everywhere
-from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
+from trainer_hooks.frameworks.launcher.framework_classes import derive_actor, replace_everywhere
 from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.inherited_faults import has_separate_draft_model
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets

@@ -9,8 +9,9 @@ from slime.backends.megatron_utils.megatron_to_hf import convert_to_hf
 from transformers import AutoConfig
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.adapter import NamedTensors, adapter
+from trainer_hooks.frameworks.adapter import NamedTensors
 from trainer_hooks.frameworks.rank.exports import staged_export
+from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
 def converted(options: Namespace, parameters: NamedTensors) -> NamedTensors:
@@ -25,7 +26,7 @@ def converted(options: Namespace, parameters: NamedTensors) -> NamedTensors:
 def stage_exports(_: Namespace) -> None:
     """Run in each train actor."""
 
-    @adapter().targets.export_model.wrapper()
+    @SlimeTargets.export_model.wrapper()
     def export_by_renaming(original: Original, args: Namespace, output_dir: Path, *given: object) -> None:
         """Make --save-hf appear only when it is complete."""
         with staged_export(str(output_dir), args.hf_checkpoint) as staging:

@@ -9,7 +9,6 @@ from trainer_hooks.frameworks.options.inherited_faults import (
     PADDED_BUCKETS,
     Fault,
     draft_from_disk,
-    grades_without_box,
     weights_without_tis,
 )
 from trainer_hooks.frameworks.slime_0_4.aborted_episodes import retry_in_manager
@@ -17,6 +16,8 @@ from trainer_hooks.frameworks.slime_0_4.draft_model import has_draft_model
 
 LOSS = "slime/backends/megatron_utils/loss.py"
 _BATCHES = "slime/data/batch_builder.py"
+#: The rewards whose graders look for the box, or for another marker, in what the prefix `boxed_` has left of a response.
+_GRADED_WITHOUT_BOX = ("boxed_math", "boxed_deepscaler", "boxed_gemma_math", "boxed_dapo")
 
 
 def _normalizes_rewards(args: Namespace) -> bool:
@@ -26,7 +27,7 @@ def _normalizes_rewards(args: Namespace) -> bool:
 
 
 def _normalize_by_prompt(args: Namespace) -> None:
-    args.custom_reward_post_process_path = f"{__package__}.rewards.normalize_by_prompt"
+    args.custom_reward_post_process_path = "trainer_hooks.frameworks.slime_0_4.rewards.normalize_by_prompt"
 
 
 def load_exact_router_biases(args: Namespace) -> None:
@@ -38,7 +39,15 @@ def load_exact_router_biases(args: Namespace) -> None:
 
 FAULTS = (
     weights_without_tis(LOSS, "or use slime's main"),
-    grades_without_box("slime/rollout/rm_hub/__init__.py", "leave out the prefix boxed_"),
+    Fault(
+        options="--rm-type boxed_math, boxed_deepscaler or boxed_dapo",
+        effect="the box is removed before the grader looks for the answer, so right answers count as wrong",
+        upstream="radixark/miles#4443",
+        applies=lambda args: view(args).rm_type in _GRADED_WITHOUT_BOX and not view(args).custom_rm_path,
+        file="slime/rollout/rm_hub/__init__.py",
+        has='"boxed_"):\n        response = ',
+        remedy="leave out the prefix boxed_",
+    ),
     Fault(
         options="--advantage-estimator ppo with a vision model",
         effect="the critic's value head is attached to a wrapper that never calls it",

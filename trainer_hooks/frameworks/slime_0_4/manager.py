@@ -13,29 +13,22 @@ from megatron_rollout.patches import Original, patch
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
-from trainer_hooks.frameworks.servers.manager import BlockingManager
+from trainer_hooks.frameworks.servers.manager import SupervisingManager
 from trainer_hooks.frameworks.servers.service import ServerService
 from trainer_hooks.frameworks.slime_0_4.batches import unsplit
 from trainer_hooks.frameworks.slime_0_4.request_migration import RequestMigration
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
-def replaces_engines(args: Namespace) -> bool:
-    """Return whether dead engines are restarted in a run with trainer cells."""
-    return not args.rollout_external
-
-
-class CellManager(BlockingManager):
+class CellManager(SupervisingManager):
     """A mixin for slime's rollout manager. It owns the servers, and stores its batches unsplit."""
 
-    #: slime's own monitors are in `ServingCluster`.
-    _health_monitors = ()
     batch_builder: object
     data_source: Any
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         migration = RequestMigration(args)
-        migrates = wants_megatron(args) and replaces_engines(args)
+        migrates = wants_megatron(args) and not args.rollout_external
         if migrates:
             drop_known_experts(args)
             migration.install()

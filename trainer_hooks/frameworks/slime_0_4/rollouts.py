@@ -7,12 +7,12 @@ from argparse import Namespace
 
 from trainer_hooks.frameworks.admin_token import with_admin_token
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
-from trainer_hooks.frameworks.imported_names import replace_everywhere
+from trainer_hooks.frameworks.launcher.framework_classes import replace_everywhere
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
-from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.servers.router_fields import check_router
 from trainer_hooks.frameworks.slime_0_4.request_migration import retry_streams
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
+from trainer_hooks.frameworks.timeouts import extend_retries
 
 
 def adapt_options(args: Namespace) -> None:

@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-from trainer_hooks.frameworks.options.rules import (
-    AHEAD,
-    CELLS,
-    LOW_MEMORY,
-    ROLLOUTS,
-    TOKEN,
-    Rule,
-)
+from trainer_hooks.frameworks.options.rules import AHEAD, CELLS, LOW_MEMORY, ROLLOUTS, TOKEN, Rule
 
 RULES: dict[str, list[Rule]] = {
     ROLLOUTS: [
@@ -18,7 +11,10 @@ RULES: dict[str, list[Rule]] = {
         Rule("--update-weight-transport p2p", "it writes into SGLang's memory; use nccl"),
         Rule("--sglang-python-executable", "it would start SGLang; name the servers' Python with --rollout-python"),
     ],
-    AHEAD: [Rule("--rollout-data-transport straw", "its queue keeps the open samples itself; use object-store")],
+    AHEAD: [
+        Rule("--partial-rollout", "running ahead replaces it; choose one"),
+        Rule("--rollout-data-transport straw", "its queue keeps the open samples itself; use object-store"),
+    ],
     TOKEN: [
         Rule("--rollout-data-transport straw", f"the requests of its workers would lack {TOKEN}; use object-store")
     ],

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.rank.low_memory import SealedLogits
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 
@@ -33,7 +32,7 @@ def top_tokens(args: Namespace, batch: Mapping[str, Any], logits: Tensor, until:
         SlimeTargets.centering_terms.get()(args, batch, numbers)
 
     @SlimeTargets.centering_terms.wrapper(until)
-    def terms_of_scores(original: Original, args: Namespace, batch: object, sealed: SealedLogits) -> object:
+    def terms_of_scores(original: Original, args: Namespace, batch: object, sealed: Any) -> object:
         """Give score centering the top tokens' logprobs in place of the logits."""
         return original(args, batch, sealed.further_logprobs)
 

@@ -11,26 +11,19 @@ from slime.ray.actor_group import RayTrainGroup
 
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
-from trainer_hooks.frameworks.driver.weight_update import Assignment, Sender, Sent, WeightUpdate
+from trainer_hooks.frameworks.driver.weight_update import Assignment, Sent, WeightUpdate
 from trainer_hooks.frameworks.rank.engine_guard import EngineHandles
 from trainer_hooks.frameworks.servers.control import RolloutServer
 
 
-class SlimeSender(Sender):
-    """Sends weights with slime's own updater. `groups` holds slime's train group for each cell."""
-
-    group_name = "slime"
-    is_independent = True
+class SlimeSender:
+    """The `Sender` that uses slime's own updater. `groups` holds slime's train group for each cell."""
 
     def __init__(self, owner: UpdatingCells, groups: Mapping[int, RayTrainGroup]) -> None:
         self.owner = owner
         self.groups = groups
 
-    def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
-        """Make each cell send the weights to its servers.
-
-        `reconnect` is ignored, as ranks reconnect when their servers change.
-        """
+    def __call__(self, version: int, assigned: Assignment) -> Sent:
         owner = self.owner
         if owner.args.colocate:  # slime pauses only the servers on the sender's own GPUs.
             adopted = [server for servers in assigned.values() for server in servers if server.gpu_offset == owner.size]
@@ -40,7 +33,7 @@ class SlimeSender(Sender):
 
         def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
             handles, *columns = _columns(assigned[cell])
-            return actor.push.remote(version, handles, None, *columns)  # slime's one lock would serialize the cells.
+            return actor.push.remote(version, handles, *columns)
 
         return owner.cells.by_cell(list(assigned), push, owner.timeouts.checkpoint_s)
 

@@ -11,13 +11,8 @@ from ray.actor import ActorHandle
 from slime.backends.sglang_utils import sglang_engine as upstream
 
 from trainer_hooks.frameworks.admin_token import send_admin_token
-from trainer_hooks.frameworks.servers.process import (
-    Server,
-    ServerActor,
-    check_backend,
-    start_server,
-    use_our_server,
-)
+from trainer_hooks.frameworks.servers.command import check_backend
+from trainer_hooks.frameworks.servers.process import Server, ServerActor, start_server, use_our_server
 
 
 class SlimeServerActor(ServerActor, upstream.SGLangEngine):

@@ -80,7 +80,7 @@ class _WatchingCluster(WatchingManager):
     """Takes dead servers out of service. slime restarts them at the next weight update."""
 
     def recover_updatable_engines(self) -> object:
-        self._service.check()  # A server may have died since the last round.
+        self._service.find_deaths()  # A server may have died since the last round.
         return super().recover_updatable_engines()  # type: ignore[misc]
 
     def await_dead_engine(self) -> bool:

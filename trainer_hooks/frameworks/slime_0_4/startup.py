@@ -16,13 +16,13 @@ from slime.ray import actor_group
 
 from megatron_rollout.patches import Original, patch
 from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.launcher.framework_classes import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.servers.manager import with_mixin
-from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.slime_0_4.cells import SlimeCells
+from trainer_hooks.frameworks.slime_0_4.early_position import with_early_position
 from trainer_hooks.frameworks.slime_0_4.manager import CellManager
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
+from trainer_hooks.frameworks.timeouts import extend_retries
 
 
 def use_trainer_cells(args: Namespace) -> None:

@@ -86,7 +86,6 @@ class SlimeTargets(Targets):
     save = Target(_ACTOR, "save(model)", CELLS, Feature.CHECKED_SAVES)
     save_checkpoint = Target(_MODEL, "save_checkpoint", CELLS)
     export_model = Target(_ACTOR, "save_hf_model_to_path(args, output_dir)", Feature.STAGED_EXPORTS)
-    export_hook = f"{__package__}.export.stage_exports"
     get_args = Target(_MODEL, "get_args", CELLS)
     named_weights = Target(_ACTOR, "named_params_and_buffers", CELLS)
     backups = Target(_ACTOR, "TensorBackuper", CELLS)

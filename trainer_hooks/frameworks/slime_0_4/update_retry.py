@@ -19,7 +19,6 @@ from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
-from trainer_hooks.frameworks.slime_0_4.actor import install_guard
 from trainer_hooks.frameworks.slime_0_4.targets import SlimeTargets
 
 #: How many server deaths one weight update survives. slime has no restart budget that would bound the retries.
@@ -36,7 +35,7 @@ class GuardedActor:
         survive_peer_failures()
         start = super().init(*args, **kwargs)  # type: ignore[misc]
         self._guard = EngineGuard(self.weight_updater)
-        install_guard(self._guard)
+        self._guard.install()
 
         @wrapper_of(self.weight_updater, "connect_rollout_engines")
         def connect_proxies(original: Original, engines: Sequence[ActorHandle], *more: object, **named: object) -> None:

@@ -1,4 +1,4 @@
-"""A deterministic simulation of the code that supervises a slime or Miles run.
+"""A deterministic simulation of the code that supervises a slime run.
 
 The product's own classes run unchanged: `FrameworkCells`, `TrainGroup`, `Fleet`, `SlotTable`, the ranks' `CellRank` and
 their offloading, the event log, saves, the restart and the resume, and the servers' supervisor with its threads.

@@ -109,8 +109,6 @@ class Plan:
     faults: tuple
     #: Whether the script is train_async.py, which generates the next rollout while it trains.
     overlaps: bool = False
-    #: Whether weights are sent as in slime, or else as in Miles.
-    independent_senders: bool = True
     #: For how long after its one lasting fault the run's throughput is measured, or 0.
     watched_s: float = 0.0
     #: The factor by which the durations of its faults were stretched.
@@ -285,7 +283,6 @@ def _draw(seed):
         options=options,
         faults=tuple(faults),
         overlaps=not colocate and rng.random() < 0.4,
-        independent_senders=colocate or seed % 3 > 0,
         skips_polls=mode > 0.1,
     )
     if 0.5 < mode < 0.5 + _CAUSES and 1 < cells <= 16:

@@ -18,7 +18,6 @@ from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.cell_data import CellData
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
-from trainer_hooks.frameworks.driver.weight_update import Sender
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
 from trainer_hooks.frameworks.rank.state import StatefulRank
 
@@ -313,14 +312,13 @@ class Rank(StatefulRank, Resident):
     def leave_engines(self):
         self._connected = []
 
-    def _connect(self, servers, may_connect):
+    def _connect(self, servers):
         """Both ends must have left their earlier process group, because its name is reused."""
         if servers == self._connected:
             self.world.violate_if(
                 servers and self._has_failed_to_send, "a cell sends over a connection that has failed"
             )
             return
-        self.world.violate_if(not may_connect, "a cell sends to servers that it is not connected to")
         self.world.violate_if(self._connected, "a cell connects to servers without leaving its earlier ones")
         self._connected = servers
         self._has_failed_to_send = False
@@ -329,9 +327,9 @@ class Rank(StatefulRank, Resident):
             self.world.violate_if(server.is_connected and server.alive, "a server joins a second process group")
             server.is_connected = True
 
-    def push(self, version, servers, may_connect):
+    def push(self, version, servers):
         with self.phase("refit"):
-            self._connect(servers, may_connect)
+            self._connect(servers)
             for server in servers:
                 server.is_paused = True
             self.work(1.0)
@@ -424,23 +422,6 @@ class Rank(StatefulRank, Resident):
         self.in_cell("save")
 
 
-class Pushes(Sender):
-    """Sends as slime does if `is_independent`, and otherwise as Miles does."""
-
-    group_name = "simulated"
-
-    def __init__(self, owner, is_independent):
-        self._owner = owner
-        self.is_independent = is_independent
-
-    def send(self, version, assigned, reconnect):
-        def push(cell, actor):
-            servers = [server.handle for server in assigned[cell] if server.handle is not None]
-            return actor.push.remote(version + 1, servers, reconnect or self.is_independent)
-
-        return {}, self._owner.cells.by_cell(list(assigned), push, self._owner.timeouts.checkpoint_s)[1]
-
-
 class Cells(UpdatingCells):
     """The part of a cell group that each framework supplies."""
 
@@ -473,7 +454,14 @@ class Cells(UpdatingCells):
             self._world.servers.end_with_manager()
 
     def _sender(self):
-        return Pushes(self, self._world.plan.independent_senders)
+        return self._send
+
+    def _send(self, version, assigned):
+        def push(cell, actor):
+            servers = [server.handle for server in assigned[cell] if server.handle is not None]
+            return actor.push.remote(version + 1, servers)
+
+        return {}, self.cells.by_cell(list(assigned), push, self.timeouts.checkpoint_s)[1]
 
     def split(self, data, cells, weights=None):
         shares = super().split(data, cells, weights)

@@ -346,13 +346,9 @@ class Manager:
         self.args = args
         self.world = world
         self.servers = {"policy": world.servers}
-        self._health_monitors = []
 
     def _get_updatable_server(self):
         return self.servers["policy"]
-
-    def health_monitoring_pause(self):
-        pass
 
     def dispose(self):
         pass

@@ -84,13 +84,13 @@ class Rank(ranks.Rank):
             return True
         return False
 
-    def push(self, version, servers, may_connect):
+    def push(self, version, servers):
         with self.phase("refit"):
             if servers != self._connected:
                 kernel.sleep(15.0)
             for _ in range(5 if servers else 0):
                 self._spend("update", self.world.rng.uniform(1, 6))
-        super().push(version, servers, may_connect)
+        super().push(version, servers)
 
     def save_model(self, rollout_id, **options):
         with self.phase("save"):
@@ -254,7 +254,6 @@ def timed_plan(seed, *, rollouts, colocate, cells=0, generate_s=GENERATE_S, **op
         generate_s=generate_s,
         options=readme_options() | dict(async_save=False, save_interval=1) | options,
         faults=(),
-        independent_senders=colocate or seed % 3 > 0,
     )
 
 

@@ -67,7 +67,7 @@ def _one_cell(rng):
     nodes, node_gpus = rng.choice((1, 1, 2, 4)), rng.choice((1, 1, 2))
     colocate = rng.random() < 0.7
     layout = dict(cells=1, size=nodes * node_gpus, gpus_per_node=node_gpus, servers=1 if colocate else node_gpus)
-    layout |= dict(colocate=True, overlaps=False, independent_senders=True) if colocate else dict(colocate=False)
+    layout |= dict(colocate=True, overlaps=False) if colocate else dict(colocate=False)
     return layout | dict(save_interval=rng.choice((1, 2, 5, 20)))
 
 
@@ -89,7 +89,6 @@ def draw_user_plan(seed):
         steps=rng.choice((1, 1, 1, 2, 4)),
         colocate=colocate,
         overlaps=not colocate and rng.random() < 0.3,
-        independent_senders=colocate or rng.random() < 0.67,
         servers_copy=rng.random() < 0.7,
         async_save=rng.random() < 0.3,
         save_interval=rng.choice((1, 2, 5, 10)),

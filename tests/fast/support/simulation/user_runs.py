@@ -30,9 +30,9 @@ from simulation.world import World
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.fleet import State
 from trainer_hooks.events import log
-from trainer_hooks.frameworks import actor_start
-from trainer_hooks.frameworks.driver import pool
-from trainer_hooks.frameworks.servers import service
+
+# These modules have other paths in other releases.
+actor_start, pool, service = patching.actor_start, patching.pool, patching.service_module
 
 #: The cells are polled as usual for this long after a fault or a change of the cluster.
 _UNQUIET_S = 300.0
@@ -162,8 +162,8 @@ def _probes_in_the_background(world):
     """
     probe = servers.Server.probe
 
-    def launcher(model, layout, background):
-        world.servers.background = background
+    def launcher(*parts):
+        world.servers.background = parts[-1]
         return world.servers
 
     def probe_in_the_background(server, with_version):

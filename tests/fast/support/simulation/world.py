@@ -30,7 +30,7 @@ from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.events import log
 from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
+from trainer_hooks.frameworks.servers.manager import SupervisingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
 
 #: How long after the last fault the run must have trained a rollout at its full size, and the same if a node stays broken.
@@ -43,7 +43,7 @@ CALM_ROLLOUTS = 2
 #: What a fault can make a driver raise. Any other exception is a crash, which neither a restart nor an end may hide.
 _OF_FAULTS = ConfigError, OSError, RayError, RuntimeError
 
-Manager = with_mixin(BlockingManager, servers.Manager)
+Manager = with_mixin(SupervisingManager, servers.Manager)
 
 
 @dataclass(frozen=True)

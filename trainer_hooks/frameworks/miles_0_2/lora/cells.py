@@ -11,7 +11,7 @@ from miles.backends.megatron_utils.lora.checkpoint import AdapterRestore
 
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.miles_0_2.lora.checkpoints import AdapterSaves, is_frozen
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
 
@@ -27,7 +27,7 @@ class AdapterCell(AdapterSaves, FrameworkRank):
         self.loads_frozen_weights = bool(args.lora_rank)
         start = super().init(args, role, **options)
         if args.lora_rank and args.megatron_to_hf_mode == "bridge":
-            over_cells = WorkerTargets.finalize_model_grads.get()
+            over_cells = MilesTargets.finalize_model_grads.get()
             reason = "The bridge finalizes a LoRA model's gradients, which must be reduced across cells too."
             patch("megatron.bridge.peft.utils", "finalize_model_grads", over_cells, reason=reason)
         return start

@@ -30,7 +30,7 @@ from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
 from trainer_hooks.frameworks.checkpoints.record import part_of
 from trainer_hooks.frameworks.miles_0_2.hooks import rank_options
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
 from trainer_hooks.frameworks.rank.saving import SavingRank
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.migrations.adapter_state import Position, join_shards
@@ -57,7 +57,7 @@ class AdapterSaves(SavingRank):
     def wrap_adapter_saves(self) -> None:
         """Call this before the model is built."""
 
-        @WorkerTargets.save_adapter.wrapper()
+        @MilesTargets.save_adapter.wrapper()
         def save_with_manifest(original: Original, *arguments: object, **options: object) -> None:
             """Complete an adapter's checkpoint, for which Miles writes no tracker file and no checksums."""
             if not self.keeps_checkpoint and self._writes is not None:
@@ -65,7 +65,7 @@ class AdapterSaves(SavingRank):
                     original(*arguments, **options)
                 self._complete(self._writes)
 
-        @WorkerTargets.load_adapter.wrapper()
+        @MilesTargets.load_adapter.wrapper()
         def resume_adapter(original: Original, model: object, config: Any, **options: Any) -> object:
             """Resume with the command's optimizer options, and with the adapter that the reference model had."""
 

@@ -16,8 +16,8 @@ from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.auth import authorize_rollout_functions, token_of, with_token
 from trainer_hooks.frameworks.miles_0_2.specs import change_specs
-from trainer_hooks.frameworks.miles_0_2.targets import WorkerTargets
-from trainer_hooks.frameworks.servers.router import extend_retries
+from trainer_hooks.frameworks.miles_0_2.targets import MilesTargets
+from trainer_hooks.frameworks.timeouts import extend_retries
 
 
 class RetryingRouterSpec(RouterSpec):
@@ -44,12 +44,12 @@ def retry_requests(args: Namespace) -> None:
     flags = ["--retry-max-retries", str(args.router_retry_max_retries)]
     flags += ["--retry-max-backoff-ms", str(args.router_retry_max_backoff_ms)]
     change_specs(
-        WorkerTargets.create_routers,
+        MilesTargets.create_routers,
         lambda specs: [RetryingRouterSpec(**dict(spec), retry_flags=flags) for spec in specs],
         "A router sends a dead server's requests to the others.",
     )
     change_specs(
-        WorkerTargets.create_sessions,
+        MilesTargets.create_sessions,
         lambda spec: RetryingSessionsSpec(**dict(spec)),
         "A server's death must not end an agent's episode.",
     )
@@ -83,6 +83,6 @@ class ExecutorWithTokenSpec(RolloutExecutorSpec):
 def send_token(args: Namespace) -> None:
     """Give --rollout-http-token to the callers that do not take it from a server's description. Call this in the driver."""
     if token := token_of(args):
-        controller, executor = WorkerTargets.create_inference_controller, WorkerTargets.create_executor
+        controller, executor = MilesTargets.create_inference_controller, MilesTargets.create_executor
         change_specs(controller, lambda spec: ControllerWithTokenSpec(**dict(spec), token=token), "Send the token.")
         change_specs(executor, lambda spec: ExecutorWithTokenSpec(**dict(spec), token=token), "Send the token.")
