@@ -60,8 +60,8 @@ def _parser_tables(title: str, parser: argparse.ArgumentParser, described: set[s
 
 def rejected_options() -> Iterator[str]:
     """Yield the lines of the lists of rules, with one item for the options that have the same remedy."""
-    from trainer_hooks.frameworks.adapter import frameworks, installed_adapter
     from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, RULES
+    from trainer_hooks.frameworks.seam.adapter import frameworks, installed_adapter
 
     adapters = [installed_adapter(name) for name in reversed(frameworks())]
     for feature in dict.fromkeys(name for table in (RULES, *(one.rules for one in adapters)) for name in table):
@@ -114,7 +114,7 @@ def inventory() -> dict[Path, list[str]]:
 
 def patches() -> Iterator[str]:
     """Yield the lines of the patch inventory."""
-    from trainer_hooks.frameworks.adapter import frameworks, installed_adapter
+    from trainer_hooks.frameworks.seam.adapter import frameworks, installed_adapter
 
     yield "\nEach adapter lists the framework's functions that it wraps, replaces or overrides in one table:\n"
     for adapter in map(installed_adapter, reversed(frameworks())):

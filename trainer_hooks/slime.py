@@ -8,7 +8,7 @@ import sys
 from trainer_hooks.frameworks.launcher.usage import answer
 
 if __name__ == "__main__" and not answer("slime", sys.argv[1:]):
-    from trainer_hooks.frameworks.adapter import installed_adapter
     from trainer_hooks.frameworks.launcher.launch import launch  # This takes seconds.
+    from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
     launch(installed_adapter("slime"), sys.argv[1:])

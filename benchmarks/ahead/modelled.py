@@ -39,8 +39,8 @@ from slime.utils import arguments
 
 from tests.chaos.testbed.job import make_job, options
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
 PROMPT_TOKENS = 6
 

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks import ROOT
-from trainer_hooks.frameworks.adapter import installed_adapter
-from trainer_hooks.frameworks.logged_metrics import metrics_in
+from trainer_hooks.frameworks.metrics.logged_metrics import metrics_in
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
 _SOURCES = [ROOT / "plugins", ROOT]
 _SHARED_GPU = ROOT / "tests/gpu/shared_gpu"

@@ -75,7 +75,7 @@ def scorers() -> dict[str, Callable[..., Any]]:
     """Return slime's function behind the cast of Megatron's `Float16Module`, and the same function with the option."""
     from megatron.core import parallel_state
 
-    from trainer_hooks.frameworks.rank.low_memory import Scores
+    from trainer_hooks.frameworks.slime.rank.low_memory import Scores
 
     dist.init_process_group(device.collective_backend(), store=dist.HashStore(), rank=0, world_size=1)
     parallel_state.initialize_model_parallel(create_gloo_process_groups=False)

@@ -23,7 +23,7 @@ from dist_utils import RankPool
 from hypothesis import HealthCheck, settings
 from tiny_models import Checkpoints
 
-from trainer_hooks.frameworks.adapter import use_adapter
+from trainer_hooks.frameworks.seam.adapter import use_adapter
 
 # By default, Hypothesis fails an example after 200 ms and httpx a request after 5 s. A busy machine exceeds both.
 settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -22,7 +22,7 @@ from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferFa
 from megatron_rollout.distributed.parallel import serve_store
 from megatron_rollout.patches import wrapper_of
 from megatron_rollout.runtime.device import device, synchronize
-from trainer_hooks.frameworks.rank import engine_guard
+from trainer_hooks.frameworks.slime.rank import engine_guard
 
 pytestmark = [pytest.mark.gpus(3), pytest.mark.timeout(400)]
 

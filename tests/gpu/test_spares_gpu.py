@@ -7,7 +7,7 @@ import fake_framework
 import pytest
 from spare_servers import check_takeover_and_copy
 
-from trainer_hooks.frameworks.adapter import use_adapter
+from trainer_hooks.frameworks.seam.adapter import use_adapter
 
 
 def test_the_imports_of_a_spare_create_no_cuda_context():

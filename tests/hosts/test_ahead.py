@@ -16,8 +16,8 @@ from framework_modules import framework_module
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
-from trainer_hooks.frameworks.slime_0_4.early_position import with_early_position
-from trainer_hooks.frameworks.trainer_protocols import flattened
+from trainer_hooks.frameworks.seam.protocols import flattened
+from trainer_hooks.frameworks.slime.rollouts.early_position import with_early_position
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 

@@ -13,7 +13,7 @@ import fake_rollouts
 import pytest
 from fake_rollouts import Run, write_prompts
 
-from trainer_hooks.frameworks.rollouts.ahead import _Step
+from trainer_hooks.frameworks.slime.rollouts.ahead import _Step
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 #: How often each function has seen each sample, and the groups of each call for all samples.

@@ -11,7 +11,7 @@ import pytest
 from example_stack import Script, Stack
 from framework_modules import framework_module
 
-from trainer_hooks.frameworks.servers.router_fields import check_router
+from trainer_hooks.frameworks.slime.servers.router_fields import check_router
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(300)]
 RIGHT, WRONG, ABORTED = ("COMPLETED", 1), ("COMPLETED", 0), ("ABORTED", None)

@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from trainer_hooks.frameworks.servers.router import hold_requests
+from trainer_hooks.frameworks.slime.servers.router import hold_requests
 
 pytestmark = pytest.mark.only("slime")
 

@@ -11,7 +11,7 @@ from scripts import alone
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.adapter import installed_adapter
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
 METRICS = f"--get-mismatch-metrics --custom-tis-function-path {installed_adapter(FRAMEWORK).tis_module}"
 #: By framework, options with upstream's number and the releases that refuse them. The others are harmless neighbors.

@@ -21,10 +21,10 @@ from tests.chaos.slime import weights as exported_weights
 from tests.chaos.testbed.job import ANSWERS, NO_PROMPTS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted, use_lean_steps
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
+from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
 pytestmark = pytest.mark.only("slime")

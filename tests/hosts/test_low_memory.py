@@ -20,7 +20,7 @@ from one_step import (
 )
 
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
-from trainer_hooks.frameworks.rank.low_memory import _columns
+from trainer_hooks.frameworks.slime.rank.low_memory import _columns
 from trainer_hooks.samples.zero_advantages import SKIP
 
 pytestmark = pytest.mark.only("slime")

@@ -21,8 +21,8 @@ from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.export.cli import main as export
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, tracked
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 ONLY_MILES = pytest.mark.only("miles")

@@ -21,8 +21,8 @@ from framework_modules import data_source_module, framework_module
 
 from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.frameworks.checkpoints import open_samples
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.trainer_protocols import flattened
+from trainer_hooks.frameworks.seam.protocols import flattened
+from trainer_hooks.frameworks.seam.settings import Settings
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}

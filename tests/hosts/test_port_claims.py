@@ -11,7 +11,7 @@ START = 17000
 
 def port_finder():
     """Return the method with which the framework asks one of our actors for a port."""
-    from trainer_hooks.frameworks.slime_0_4.server import SlimeServerActor
+    from trainer_hooks.frameworks.slime.servers.server import SlimeServerActor
 
     engine = object.__new__(SlimeServerActor)
     return lambda: engine._get_current_node_ip_and_free_port(start_port=START, consecutive=3)[1]

@@ -14,7 +14,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.compare import cli
 from trainer_hooks.compare.planning import comparison_of
 from trainer_hooks.frameworks.launcher.launch import install
-from trainer_hooks.frameworks.settings import load_function
+from trainer_hooks.frameworks.seam.settings import load_function
 
 SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-gpus-per-node 8 --rollout-num-gpus 32
     --rollout-num-gpus-per-engine 4 --sglang-mem-fraction-static 0.7

@@ -37,7 +37,7 @@ from moe_job import make_moe_job
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import on_gpu
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.adapter import installed_adapter
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
 pytestmark = pytest.mark.only("slime")
 
@@ -211,8 +211,8 @@ def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> 
 
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     """When one of a cell's two engines dies, the other must not wait for its bucket until the timeout."""
-    from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
-    from trainer_hooks.frameworks.slime_0_4.actor import SlimeRank
+    from trainer_hooks.frameworks.slime.rank.actor import SlimeRank
+    from trainer_hooks.frameworks.slime.rank.engine_guard import EngineGuard
 
     store, limit = dist.HashStore(), timedelta(seconds=LIMIT_S)
     with ThreadPoolExecutor(2) as pool:

@@ -17,11 +17,17 @@ from worlds import IS_MILES, bare_manager, manager_class
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
+from trainer_hooks.frameworks.batches.step_plan import ONE_RANK, whole_trainer
+from trainer_hooks.frameworks.batches.stored_batch import (
+    STORED,
+    StoredSamples,
+    filler_rows,
+    with_filler,
+    without_filler_reward,
+)
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
-from trainer_hooks.frameworks.option_view import Options as ViewedOptions
-from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer
-from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples, filler_rows, with_filler, without_filler_reward
+from trainer_hooks.frameworks.seam.option_view import Options as ViewedOptions
 
 if IS_MILES:
     import miles_roles

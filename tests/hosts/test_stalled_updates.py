@@ -5,7 +5,7 @@ import pytest
 from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
 
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks import timeouts
+from trainer_hooks.frameworks.options import timeouts
 
 pytestmark = pytest.mark.only("slime")
 
@@ -20,7 +20,7 @@ class HangingEngine(RecordingEngine):
 
 
 def test_a_server_that_hangs_in_an_update_is_stopped_and_costs_no_cell(dense, tmp_path, monkeypatch):
-    from trainer_hooks.frameworks.driver import pool
+    from trainer_hooks.frameworks.slime.driver import pool
 
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     monkeypatch.setattr(timeouts, "MARGIN_S", 12.0)

@@ -30,7 +30,7 @@ from trainer_hooks.events.log import iter_events
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.rope import use_rope_scaling
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 #: The script's own init hook must still run. Few and short micro-batches save the interpreter's time.
 INTERPRETED = f"--custom-megatron-init-path {__name__}.interpret --micro-batch-size 4 --data-pad-size-multiplier 8"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from trainer_hooks.frameworks.seam.targets import Feature
 from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, backend_mismatch, dotted
-from trainer_hooks.frameworks.targets import Feature
 
 OK, WARNING, ERROR = "ok", "warning", "error"
 Facts = Mapping[str, Any]

@@ -94,8 +94,8 @@ def _read_model(directory: str, gpus: int) -> None:
 
 def framework(name: str) -> dict[str, Any]:
     """Probe slime or Miles: import what each feature wraps, as the launcher does."""
-    from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
     from trainer_hooks.frameworks.releases.installed import OPTIONS, Installed
+    from trainer_hooks.frameworks.seam.adapter import installed_adapter, use_adapter
 
     facts = _environment()
     installed = Installed(use_adapter(installed_adapter(name)))

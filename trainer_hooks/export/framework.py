@@ -12,9 +12,9 @@ from megatron_rollout.model.checkpoint import HFReader
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.export.distributed_checkpoint import INDEX, DistributedCheckpoint
 from trainer_hooks.export.writing import Tensors, open_base, write_model
-from trainer_hooks.frameworks.adapter import Adapter, frameworks, installed_adapter, use_adapter
 from trainer_hooks.frameworks.checkpoints.same_model import config_settings
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import Adapter, frameworks, installed_adapter, use_adapter
+from trainer_hooks.frameworks.seam.settings import Settings
 
 _REMEDY = "Let the trainer export it instead: add `--num-rollout 0 --save-hf DIR` to the run's command"
 

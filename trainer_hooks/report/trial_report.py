@@ -28,7 +28,7 @@ from trainer_hooks.compare.tolerance import DECODING, PREFILL, tolerance_of
 from trainer_hooks.events.log import Event, read_events
 from trainer_hooks.failures import reject
 from trainer_hooks.frameworks.launcher.run_facts import TRUE_ON_POLICY
-from trainer_hooks.frameworks.logged_metrics import metrics_in
+from trainer_hooks.frameworks.metrics.logged_metrics import metrics_in
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER
 from trainer_hooks.report.run_report import (
     DEATHS,

@@ -58,7 +58,7 @@ def shorten_times(arguments: ModuleType) -> None:
         return parsed
 
 
-@wrapt.when_imported("trainer_hooks.frameworks.timeouts")
+@wrapt.when_imported("trainer_hooks.frameworks.options.timeouts")
 def shorten_limits(timeouts: Any) -> None:
     """Divide the adaptive timeouts' margin by the testbed's time factor, and give the rollout manager twice that margin."""
     if _factor() != 1:

@@ -17,7 +17,7 @@ from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, Dea
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.spares import ActorRequest
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks import actor_start
+from trainer_hooks.frameworks.driver import actor_start
 
 CELL = dict(side="trainer", cell=0, incarnation=1)
 

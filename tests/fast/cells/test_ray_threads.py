@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from unittest import mock
 
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
-from trainer_hooks.frameworks.driver import updates
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
-from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.slime.driver import updates
+from trainer_hooks.frameworks.slime.driver.pool import ServerPool
 
 
 def test_the_wait_for_stuck_threads_is_bounded():
@@ -55,7 +55,7 @@ def test_the_end_of_a_run_kills_the_trainers_and_then_waits_for_a_rescue_that_us
 
 def watched_pool(monkeypatch, report):
     """Return a pool that polls only at its end, and its event log."""
-    monkeypatch.setattr("trainer_hooks.frameworks.driver.pool._POLL_S", 600)
+    monkeypatch.setattr("trainer_hooks.frameworks.slime.driver.pool._POLL_S", 600)
     log = mock.Mock()
     pool = ServerPool(Namespace(colocate=True, rollout_manager_timeout=600.0), mock.Mock(), None, log)
     pool.control = mock.Mock(report=report)
@@ -64,7 +64,7 @@ def watched_pool(monkeypatch, report):
 
 
 def test_the_events_that_are_queued_at_the_end_of_a_run_are_logged(monkeypatch):
-    monkeypatch.setattr("trainer_hooks.frameworks.driver.pool._LAST_POLL_S", 600)
+    monkeypatch.setattr("trainer_hooks.frameworks.slime.driver.pool._LAST_POLL_S", 600)
     entries = [("generation_ended", {"scores": {"aime": 0.375}})]
     pool, log = watched_pool(monkeypatch, lambda _: SimpleNamespace(entries=entries))
     pool.finish()
@@ -72,7 +72,7 @@ def test_the_events_that_are_queued_at_the_end_of_a_run_are_logged(monkeypatch):
 
 
 def test_a_hanging_manager_does_not_hold_up_the_end_and_its_late_events_are_dropped(monkeypatch):
-    monkeypatch.setattr("trainer_hooks.frameworks.driver.pool._LAST_POLL_S", 0.05)
+    monkeypatch.setattr("trainer_hooks.frameworks.slime.driver.pool._LAST_POLL_S", 0.05)
     answers = threading.Event()
     pool, log = watched_pool(monkeypatch, lambda _: answers.wait(600) and SimpleNamespace(entries=[("phase", {})]))
     pool.finish()

@@ -23,11 +23,11 @@ from trainer_hooks.cells.supervision.fleet import RestartPolicy
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase
 from trainer_hooks.cells.supervision.pace import HangTimeouts
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
-from trainer_hooks.frameworks.driver.pool import ServerPool
-from trainer_hooks.frameworks.rank import engine_guard
-from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
-from trainer_hooks.frameworks.servers import router
-from trainer_hooks.frameworks.stored_batch import StoredSamples
+from trainer_hooks.frameworks.batches.stored_batch import StoredSamples
+from trainer_hooks.frameworks.slime.driver.pool import ServerPool
+from trainer_hooks.frameworks.slime.rank import engine_guard
+from trainer_hooks.frameworks.slime.rank.engine_guard import EngineGuard, EngineProxy
+from trainer_hooks.frameworks.slime.servers import router
 
 
 def test_a_receiver_gives_up_when_its_senders_store_is_silent():

@@ -34,7 +34,7 @@ from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.restart import failed_nodes
-from trainer_hooks.frameworks.servers import routing
+from trainer_hooks.frameworks.slime.servers import routing
 
 #: With the default timeouts, these have found rare faults. A change of the plans gives them other schedules.
 FOUND = 449, 1007, 2284, 314223, 635077, 3002778, 3007011, 3010140, 3014832, 3018047, 6000770, 6003221, 6009751

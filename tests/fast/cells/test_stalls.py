@@ -15,7 +15,7 @@ from simulation.timed import SLOWER_HEARTBEATS
 
 from trainer_hooks.cells.supervision import pace, save_watch
 from trainer_hooks.cells.supervision.health import Pulse
-from trainer_hooks.frameworks.timeouts import cell_timeouts, command_limit
+from trainer_hooks.frameworks.options.timeouts import cell_timeouts, command_limit
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -27,7 +27,6 @@ from trainer_hooks.compare.planning import _tell_duration, comparison_of
 from trainer_hooks.compare.report import report_of, summary
 from trainer_hooks.compare.rounds import Round
 from trainer_hooks.compare.servers import Process, _healthy_workers, free_ports
-from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.rollouts.run_settings import (
     COMMENT_KEY,
     add_comment,
@@ -36,7 +35,8 @@ from trainer_hooks.frameworks.rollouts.run_settings import (
     log_rollout,
     record_settings,
 )
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.seam.settings import Settings
 
 SAMPLES = StandIn().record(groups=32, turns=1)
 

@@ -13,11 +13,16 @@ import requests
 from ray import cloudpickle
 
 from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
-from trainer_hooks.frameworks.admin_token import admin_token, choose_admin_token, send_admin_token, with_admin_token
-from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.security.admin_token import (
+    admin_token,
+    choose_admin_token,
+    send_admin_token,
+    with_admin_token,
+)
+from trainer_hooks.frameworks.security.auth import choose_token
 from trainer_hooks.frameworks.servers.command import server_command, token_variables
-from trainer_hooks.frameworks.servers.process import Server, StandbyServer
+from trainer_hooks.frameworks.slime.servers.process import Server, StandbyServer
 
 
 @pytest.fixture
@@ -26,7 +31,7 @@ def launch(monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
 
     def launch(*words, **framework_options):
-        monkeypatch.setattr("trainer_hooks.frameworks.admin_token._token", None)
+        monkeypatch.setattr("trainer_hooks.frameworks.security.admin_token._token", None)
         args = add_launcher_arguments(argparse.ArgumentParser()).parse_args(list(map(str, words)))
         vars(args).update(framework_options, hf_checkpoint="model")
         choose_token(args)
@@ -99,7 +104,7 @@ def test_an_actors_class_brings_the_token_to_its_process(launch):
     actor = with_admin_token(argparse.Namespace)
     launch()  # The launcher derives its classes before it chooses the token.
     program = """import pickle, sys
-from trainer_hooks.frameworks.admin_token import admin_token
+from trainer_hooks.frameworks.security.admin_token import admin_token
 print(admin_token(), pickle.load(sys.stdin.buffer).__name__, admin_token())"""
     done = subprocess.run([sys.executable, "-c", program], input=cloudpickle.dumps(actor), capture_output=True)
     assert done.stdout.decode().split() == ["None", "Namespace", admin_token()], done.stderr

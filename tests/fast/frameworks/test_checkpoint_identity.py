@@ -15,7 +15,7 @@ from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.checkpoints import history, resume
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 
 def overwrite(root, rollouts):

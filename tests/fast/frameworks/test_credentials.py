@@ -11,7 +11,7 @@ from trainer_hooks.credentials import HIDDEN, cleaned, without_credentials
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.launcher.changes import record_options
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 
 def test_credentials_are_hidden_by_name_in_urls_and_in_variables():
@@ -67,7 +67,7 @@ def test_other_lines_stay():
 def test_a_process_prints_no_credential_from_its_log_its_job_or_its_traceback():
     program = """
 import logging, subprocess
-from trainer_hooks.frameworks.credentials import filter_commands_with, filter_output
+from trainer_hooks.frameworks.security.credentials import filter_commands_with, filter_output
 logging.basicConfig()
 filter_output()
 filter_commands_with("a job")

@@ -21,10 +21,11 @@ from dist_utils import wait_for
 
 from megatron_rollout.runtime.placement import start_ray
 from megatron_rollout.runtime.ray_utils import send_signal
-from trainer_hooks.frameworks.servers import manager, pinger
+from trainer_hooks.frameworks.options.timeouts import extend_retries
+from trainer_hooks.frameworks.servers import pinger
 from trainer_hooks.frameworks.servers.pinger import SILENCE_S
-from trainer_hooks.frameworks.slime_0_4.serving_cluster import with_cluster_watch
-from trainer_hooks.frameworks.timeouts import extend_retries
+from trainer_hooks.frameworks.slime.servers import manager
+from trainer_hooks.frameworks.slime.servers.serving_cluster import with_cluster_watch
 
 SERVERS, PROMPTS, ANSWERS = 3, 9, 4
 #: slime's attempts for each request, a second apart.
@@ -118,7 +119,7 @@ class ServingCluster:
 @pytest.fixture
 def cluster(monkeypatch):
     monkeypatch.setattr(manager.CellProcess, "begin_process", lambda self: None)
-    monkeypatch.setattr("trainer_hooks.frameworks.servers.service.hold_requests", lambda *_: None)
+    monkeypatch.setattr("trainer_hooks.frameworks.slime.servers.service.hold_requests", lambda *_: None)
     monkeypatch.setattr(pinger, "PING_S", pinger.PING_S / FACTOR)
     start_ray(num_cpus=1, num_gpus=0, object_store_memory=100 << 20)
     try:

@@ -6,7 +6,7 @@ from argparse import Namespace
 from types import SimpleNamespace
 
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 
 def _args(directory):

@@ -9,10 +9,10 @@ import pytest
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import Event
-from trainer_hooks.frameworks import adapter
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.driver.lost_evaluation import is_evaluation_lost
 from trainer_hooks.frameworks.launcher import evaluation
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.seam import adapter
 
 
 def events(story):

@@ -11,11 +11,11 @@ from saving_runs import Script
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks import run_base
 from trainer_hooks.events.log import read_events
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.driver.growth import MoreGpus
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.restart import failed_start, launches, relaunch
-from trainer_hooks.frameworks.restart_state import RestartState
 
 
 def in_a_constructor(line):

@@ -10,7 +10,7 @@ from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import is_complete, tracked
 from trainer_hooks.frameworks.checkpoints.retention import Pruner
-from trainer_hooks.frameworks.settings import SETTINGS
+from trainer_hooks.frameworks.seam.settings import SETTINGS
 
 
 class SmallDisk(Script):

@@ -13,11 +13,11 @@ from megatron.core.dist_checkpointing import serialization
 from saving_runs import STEPS, Killed, Script, abandoned, going_back_in_place, rollouts_in, weights_in
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import retention
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
 from trainer_hooks.frameworks.launcher import launch
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.settings import Settings
 
 
 def alone_and_in_cells(tmp_path, sequence, **options):

@@ -15,8 +15,8 @@ from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
 from trainer_hooks.frameworks.driver import live_groups
 from trainer_hooks.frameworks.rank.saving import SavingRank
 from trainer_hooks.frameworks.restart import exit_path, last_save
-from trainer_hooks.frameworks.server_losses import NoLiveEngines, WeightsNotFinite
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.servers.losses import NoLiveEngines, WeightsNotFinite
 from trainer_hooks.stop.ending import Ending
 from trainer_hooks.stop.listener import listener
 

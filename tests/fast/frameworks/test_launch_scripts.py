@@ -8,7 +8,7 @@ import pytest
 from fake_framework import SLIME, faked, table
 
 from trainer_hooks.frameworks.launcher.launch import launch
-from trainer_hooks.frameworks.targets import Target
+from trainer_hooks.frameworks.seam.targets import Target
 
 
 @pytest.fixture

@@ -18,17 +18,17 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.supervisor import run_cell
-from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.launcher import launch as host_launch
-from trainer_hooks.frameworks.launcher.framework_classes import derive_actor
 from trainer_hooks.frameworks.launcher.launch import install, launch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, trainer_cell_problems
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.seam.targets import Target
 from trainer_hooks.frameworks.servers.command import replace_sglang, server_command
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.slime_0_4 import serving_cluster
-from trainer_hooks.frameworks.slime_0_4.rollouts import with_megatron_servers
-from trainer_hooks.frameworks.targets import Target
+from trainer_hooks.frameworks.slime.framework_classes import derive_actor
+from trainer_hooks.frameworks.slime.servers import serving_cluster
+from trainer_hooks.frameworks.slime.servers.start import with_megatron_servers
 
 
 def host_args(checkpoint, *given: str, **others) -> Namespace:

@@ -6,7 +6,7 @@ import pytest
 
 from trainer_hooks.frameworks.checkpoints.directories import position_file
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
-from trainer_hooks.frameworks.slime_0_4.early_position import with_early_position
+from trainer_hooks.frameworks.slime.rollouts.early_position import with_early_position
 
 STOCK = "slime.data.data_source.RolloutDataSourceWithBuffer"
 

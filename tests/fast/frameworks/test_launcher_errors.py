@@ -12,7 +12,7 @@ from fake_framework import SLIME, faked, table
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.launcher import launch as launcher
 from trainer_hooks.frameworks.launcher.usage import answer
-from trainer_hooks.frameworks.targets import Target
+from trainer_hooks.frameworks.seam.targets import Target
 
 
 @pytest.fixture

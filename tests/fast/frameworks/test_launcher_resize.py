@@ -7,7 +7,7 @@ import pytest
 import ray
 
 from trainer_hooks.frameworks.restart import resize
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 
 def options(**changes):

@@ -27,7 +27,7 @@ from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.driver import run as host_run
 from trainer_hooks.frameworks.restart import relaunch
 from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
+from trainer_hooks.frameworks.servers.losses import UpdateKeepsFailing
 
 LOSS = NoLiveCells("no cell is left")
 

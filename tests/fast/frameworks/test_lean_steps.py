@@ -6,11 +6,9 @@ import pytest
 from fake_framework import MILES
 
 from trainer_hooks.cells.supervision.limits import MEMORY
-from trainer_hooks.frameworks.adapter import use_adapter
-from trainer_hooks.frameworks.cell_data import CellData, Skipped
+from trainer_hooks.frameworks.batches.cell_data import CellData, Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
-from trainer_hooks.frameworks.init_hooks import expose_to_patches
 from trainer_hooks.frameworks.options.lean_steps import (
     COMPLETE_EVERY,
     Work,
@@ -20,7 +18,9 @@ from trainer_hooks.frameworks.options.lean_steps import (
     use_lean_steps,
 )
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.seam.init_hooks import expose_to_patches
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import named_of_trained
 
 REFERENCE, ZEROS = Work

@@ -9,14 +9,14 @@ from fake_framework import MILES
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import adapters, directories, resume
 from trainer_hooks.frameworks.checkpoints.damage import damage_of_checkpoint
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
-from trainer_hooks.frameworks.miles_0_2.lora.options import base_options, prepare_adapter
-from trainer_hooks.frameworks.miles_0_2.rules import RULES
+from trainer_hooks.frameworks.miles.lora.options import base_options, prepare_adapter
+from trainer_hooks.frameworks.miles.rules import RULES
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.seam.settings import Settings
 
 MOMENTS = "adapter/adapter_state/0.distcp"
 

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 import torch
 
-from trainer_hooks.frameworks.loss_inputs import BAD_NUMBERS, BadSample, check_numbers, find_bad_numbers
+from trainer_hooks.frameworks.batches.loss_inputs import BAD_NUMBERS, BadSample, check_numbers, find_bad_numbers
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.restart.losses import failure_of, fatal_loss, loses_trainers
 from trainer_hooks.frameworks.restart.policy import Progress, decide
-from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import SETTINGS
+from trainer_hooks.frameworks.seam.settings import SETTINGS
 
 NAN = math.nan
 LOGPROBS = [[-1.0], [-0.5, NAN], [], [-2.0]]

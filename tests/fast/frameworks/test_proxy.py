@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.frameworks.servers import proxy
+from trainer_hooks.frameworks.slime.servers import proxy
 
 
 @pytest.mark.parametrize(("no_proxy", "outcome"), [("", "error"), ("127.0.0.1", "warning"), ("127.0.0.0/8", "")])

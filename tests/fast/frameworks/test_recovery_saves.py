@@ -14,12 +14,12 @@ from saving_runs import Killed, Script, leftovers, rollouts_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import directories, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.launcher import launch
 from trainer_hooks.frameworks.restart import exit_path, launches
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 
 def logged(script, kind, field):

@@ -9,7 +9,7 @@ from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.options.reference_updates import choose_reference, has_moved
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 
 def resumed(directory, interval, has_folder=False, **changes):

@@ -13,14 +13,14 @@ import pytest
 from fake_framework import SLIME, faked, table
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import frameworks, installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed
 from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import digest
-from trainer_hooks.frameworks.targets import Feature, Target
+from trainer_hooks.frameworks.seam.adapter import frameworks, installed_adapter
+from trainer_hooks.frameworks.seam.targets import Feature, Target
 
 
 def tree(directory, **modules):

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from megatron_rollout.serve.args import make_settings, parser
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.actors import ActorServer
 from trainer_hooks.frameworks.servers.command import server_command
-from trainer_hooks.frameworks.servers.process import server_client
+from trainer_hooks.frameworks.slime.servers.actors import ActorServer
+from trainer_hooks.frameworks.slime.servers.process import server_client
 
 
 @dataclass

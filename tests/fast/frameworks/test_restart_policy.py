@@ -20,10 +20,10 @@ from trainer_hooks.cells.supervision.cell import Cell
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import death_by
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, death_of
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState, options_digest
 from trainer_hooks.frameworks.restart import pause
 from trainer_hooks.frameworks.restart.losses import StartFailed, failure_of
 from trainer_hooks.frameworks.restart.policy import Failure, Progress, decide
-from trainer_hooks.frameworks.restart_state import RestartState, options_digest
 
 DEATH = Failure("the cell has died")
 FAILED_START = failure_of(StartFailed("it did not come up"), "")

@@ -10,7 +10,7 @@ from trainer_hooks.frameworks.checkpoints import retention, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, path_of
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 
 def kept(directory):

@@ -10,12 +10,12 @@ import pytest
 from fake_framework import MILES, SLIME, faked
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
-from trainer_hooks.frameworks.miles_0_2 import rules as miles_rules
-from trainer_hooks.frameworks.option_view import Options, require_options, view
+from trainer_hooks.frameworks.miles import rules as miles_rules
 from trainer_hooks.frameworks.options import rules
 from trainer_hooks.frameworks.options.rules import RULES, rule_problems
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import installed_adapter, use_adapter
+from trainer_hooks.frameworks.seam.option_view import Options, require_options, view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 ROOT = Path(__file__).parents[3]
 ADAPTERS = list((ROOT / "trainer_hooks/frameworks").rglob("*.py"))

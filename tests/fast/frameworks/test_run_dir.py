@@ -18,7 +18,6 @@ from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights
 from trainer_hooks.events import heartbeat
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
@@ -34,7 +33,8 @@ from trainer_hooks.frameworks.launcher.run_dir import (
 )
 from trainer_hooks.frameworks.launcher.step_gate import UnreadCode
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
+from trainer_hooks.frameworks.seam.adapter import installed_adapter, use_adapter
+from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_optimizer
 
 
 @pytest.fixture

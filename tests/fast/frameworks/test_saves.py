@@ -14,13 +14,13 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.supervision import save_watch
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints import record
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.rank import hooks, moved_reference
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.targets import Target
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.seam.targets import Target
 
 
 def finish_checkpoint(directory, rollout):

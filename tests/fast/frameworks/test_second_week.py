@@ -12,7 +12,7 @@ from saving_runs import Script, rollouts_in, weights_in
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints.directories import SCRIPT_TRACKER, path_of, position_file, tracked
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 
 
 @pytest.fixture(autouse=True)

@@ -16,9 +16,9 @@ from megatron_rollout.runtime.placement import start_ray
 from megatron_rollout.runtime.threads import Background
 from tests.chaos.testbed import server_faults
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.actors import ActorLauncher
 from trainer_hooks.frameworks.servers.command import server_command
-from trainer_hooks.frameworks.servers.process import Server, ServerActor, refuses
+from trainer_hooks.frameworks.slime.servers.actors import ActorLauncher
+from trainer_hooks.frameworks.slime.servers.process import Server, ServerActor, refuses
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 pytestmark = pytest.mark.e2e

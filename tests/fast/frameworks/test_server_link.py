@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
-from trainer_hooks.frameworks.servers.link import LinkServer
+from trainer_hooks.frameworks.servers.losses import NoLiveEngines
+from trainer_hooks.frameworks.slime.servers.link import LinkServer
 
 
 class Target:

@@ -15,13 +15,13 @@ from dist_utils import wait_for
 from simulated_servers import ServerWorld
 
 from trainer_hooks.frameworks.driver import manager_watch
-from trainer_hooks.frameworks.driver.pool import ServerPool
-from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
-from trainer_hooks.frameworks.servers import manager as manager_module
-from trainer_hooks.frameworks.servers import service
-from trainer_hooks.frameworks.servers.control import LogEntry, ServerReport
+from trainer_hooks.frameworks.servers.losses import NoLiveEngines
+from trainer_hooks.frameworks.slime.driver.pool import ServerPool
+from trainer_hooks.frameworks.slime.driver.updates import UpdatingCells
+from trainer_hooks.frameworks.slime.servers import manager as manager_module
+from trainer_hooks.frameworks.slime.servers import service
+from trainer_hooks.frameworks.slime.servers.control import LogEntry, ServerReport
 from trainer_hooks.stop.listener import listener
 
 

@@ -5,7 +5,7 @@ from simulated_servers import START_TIMEOUT_S, ServerWorld, SimulatedServer
 
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.frameworks.servers.pinger import SILENCE_S
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
+from trainer_hooks.frameworks.slime.servers.states import ALL_MEMORY, Probe
 
 
 def started(**options):

@@ -6,7 +6,7 @@ import sys
 import fake_framework
 import pytest
 
-from trainer_hooks.frameworks.settings import load_function
+from trainer_hooks.frameworks.seam.settings import load_function
 
 
 def frameworks_loader(path):

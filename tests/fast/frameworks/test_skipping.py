@@ -10,7 +10,7 @@ from trainer_hooks.frameworks.driver.skipping import _rounded_zeros, zero_advant
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.options.zero_advantages import model_skip_obstacles, skip_obstacles, skip_problems
 from trainer_hooks.frameworks.rank.tracking import RankTracker
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import SHARE, SKIP
 
 PLAIN = dict(num_trainer_cells=1, advantage_estimator="grpo", loss_type="policy_loss", n_samples_per_prompt=2)
@@ -57,7 +57,7 @@ def test_everything_else_is_named_in_one_line(given, named):
 
 
 def test_the_scripts_own_hook_is_judged_where_the_launcher_has_replaced_it():
-    args = options(custom_megatron_init_path="trainer_hooks.frameworks.init_hooks.run_init_hooks")
+    args = options(custom_megatron_init_path="trainer_hooks.frameworks.seam.init_hooks.run_init_hooks")
     assert skip_problems(args) == []
     Settings(args).given_megatron_init_path = "mine.init"
     assert [problem.partition(":")[0] for problem in skip_problems(args)] == ["--custom-megatron-init-path mine.init"]

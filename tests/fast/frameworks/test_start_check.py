@@ -9,11 +9,11 @@ import pytest
 from fake_framework import SLIME, faked
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import use_adapter
-from trainer_hooks.frameworks.launcher import start_check
-from trainer_hooks.frameworks.launcher.framework_classes import replace_everywhere
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.targets import Feature, Target
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.seam.targets import Feature, Target
+from trainer_hooks.frameworks.slime import start_check
+from trainer_hooks.frameworks.slime.framework_classes import replace_everywhere
 
 OURS, SGLANG = httpx.Response(200, json={"backend": "megatron"}), httpx.Response(200, json={"version": "0.5.17"})
 

@@ -8,12 +8,12 @@ from argparse import Namespace
 import pytest
 
 from trainer_hooks.events.log import Event
-from trainer_hooks.frameworks.cell_data import Skipped
+from trainer_hooks.frameworks.batches.cell_data import Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.lean_gain import LeanGain
 from trainer_hooks.frameworks.driver.skipping import SKIPPED, Omissions
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, SAVED_RATIO, SAVED_TIME, StepTimes
 
 STOCK = dict(num_trainer_cells=1, compute_advantages_and_returns=True, advantage_estimator="grpo", rm_type="deepscaler")

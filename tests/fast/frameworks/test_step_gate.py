@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.launcher import step_gate
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions, refuse_unread_code, unread_code
 from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.restart import relaunch
-from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 TWO_CELLS, LOW_MEMORY = dict(num_trainer_cells=2), dict(low_memory_logprobs=True)
 OWN_SPEC, SHIPPED_SPEC = dict(spec=["mine", "spec"]), dict(spec=["shipped_plugins.layers", "spec"])
@@ -89,7 +89,7 @@ def test_functions_outside_the_trainer_never_count():
 
 
 def test_the_function_behind_our_own_hook_counts():
-    args = options(custom_megatron_init_path="trainer_hooks.frameworks.init_hooks.run_init_hooks")
+    args = options(custom_megatron_init_path="trainer_hooks.frameworks.seam.init_hooks.run_init_hooks")
     assert not unread_code(framework(), args)
     Settings(args).given_megatron_init_path = "mine.init"
     assert str(unread_code(framework(), args)) == "--custom-megatron-init-path mine.init"

@@ -1,6 +1,6 @@
 """The frameworks' requests carry the servers' token, and lose nothing of their own."""
 
-from trainer_hooks.frameworks.auth import with_token
+from trainer_hooks.frameworks.security.auth import with_token
 
 
 def test_a_server_gets_the_token_as_a_header():

@@ -6,10 +6,10 @@ import pytest
 from fake_framework import ADAPTERS
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import use_adapter
-from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
-from trainer_hooks.frameworks.settings import Settings, load_function
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
+from trainer_hooks.frameworks.seam.settings import Settings, load_function
 
 
 def options(**given):

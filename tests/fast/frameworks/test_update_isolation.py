@@ -12,10 +12,10 @@ from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.driver.pairing import Pairing
-from trainer_hooks.frameworks.driver.weight_update import WeightUpdate
-from trainer_hooks.frameworks.rank.engine_guard import EngineLost
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
-from trainer_hooks.frameworks.servers.control import RolloutServer
+from trainer_hooks.frameworks.servers.losses import NoLiveEngines
+from trainer_hooks.frameworks.slime.driver.weight_update import WeightUpdate
+from trainer_hooks.frameworks.slime.rank.engine_guard import EngineLost
+from trainer_hooks.frameworks.slime.servers.control import RolloutServer
 
 
 class Hosts:

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from dist_utils import wait_for
 
-from trainer_hooks.frameworks.servers.partial_response import known, updated
+from trainer_hooks.frameworks.slime.rollouts.partial_response import known, updated
 
 TOP_P = {"top_p": 0.8, "custom_params": {"return_top_p_token_ids": True}}
 

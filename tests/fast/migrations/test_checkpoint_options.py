@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.frameworks.cell_data import CellPlace
+from trainer_hooks.frameworks.batches.cell_data import CellPlace
 
 #: By release, the pickle of a namespace with that release's `trainer_cell`.
 PICKLES = json.loads((Path(__file__).parent / "stored_runs/checkpoint_options.json").read_text())

@@ -11,10 +11,10 @@ from trainer_hooks import run_base
 from trainer_hooks.events.log import Event
 from trainer_hooks.events.log_schema import check
 from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.metrics.server_status import ServerStatus
 from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
-from trainer_hooks.frameworks.server_status import ServerStatus
-from trainer_hooks.frameworks.settings import load_function
+from trainer_hooks.frameworks.seam.settings import load_function
 
 
 def sample(length, loss_mask):

@@ -16,7 +16,7 @@ from refit_payloads import _checksums
 from safetensors.torch import load_file, save_file
 from tiny_models import load_reference, logprobs, make_model
 
-from trainer_hooks.frameworks.servers.partial_response import updated
+from trainer_hooks.frameworks.slime.rollouts.partial_response import updated
 
 pytestmark = pytest.mark.e2e
 WAIT_S = 120

@@ -9,7 +9,7 @@ from spare_servers import check_takeover_and_copy, children
 from megatron_rollout.runtime.ray_utils import process_stat
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.command import server_command
-from trainer_hooks.frameworks.servers.process import StandbyServer
+from trainer_hooks.frameworks.slime.servers.process import StandbyServer
 
 
 @pytest.mark.slow

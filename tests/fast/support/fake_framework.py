@@ -8,8 +8,8 @@ always has one. Only `tests/hosts` has the frameworks' own options.
 import copy
 import importlib
 
-from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
-from trainer_hooks.frameworks.targets import Target, Targets
+from trainer_hooks.frameworks.seam.adapter import installed_adapter, use_adapter
+from trainer_hooks.frameworks.seam.targets import Target, Targets
 
 
 def load_function(path):

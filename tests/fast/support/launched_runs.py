@@ -19,7 +19,7 @@ from trainer_hooks.frameworks.launcher.evaluation import separate_evaluation_out
 from trainer_hooks.frameworks.launcher.origin import parse_with_branch
 from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.launcher.run_dir import expand_command_line
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 _NUMBERS = "ckpt_step start_rollout_id num_rollout save_interval recovery_save_interval num_trainer_cells"
 _SWITCHES = "finetune no_load_optim no_load_rng no_save_optim no_save_rng use_critic"

@@ -26,11 +26,11 @@ from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver import cell_group
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.rank import saving, state
 from trainer_hooks.frameworks.restart import last_save
-from trainer_hooks.frameworks.settings import SETTINGS, Settings
-from trainer_hooks.frameworks.slime_0_4.early_position import with_early_position
+from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings
+from trainer_hooks.frameworks.slime.driver.updates import UpdatingCells
+from trainer_hooks.frameworks.slime.rollouts.early_position import with_early_position
 
 #: The optimizer steps of a rollout.
 STEPS = 2

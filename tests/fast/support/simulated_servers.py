@@ -7,8 +7,8 @@ from concurrent.futures import Future
 
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, START_FAILED, Probe
-from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
+from trainer_hooks.frameworks.slime.servers.states import ALL_MEMORY, START_FAILED, Probe
+from trainer_hooks.frameworks.slime.servers.supervisor import ServerSupervisor
 
 START_TIMEOUT_S = 300.0
 

@@ -14,7 +14,7 @@ from dist_utils import find_free_port, wait_for
 from megatron_rollout.runtime.ray_utils import process_stat
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.command import server_command
-from trainer_hooks.frameworks.servers.process import Server, StandbyServer
+from trainer_hooks.frameworks.slime.servers.process import Server, StandbyServer
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 

@@ -23,7 +23,7 @@ from trainer_hooks.frameworks.servers.interpreter import (
     compare_version,
     engine_import_error,
 )
-from trainer_hooks.frameworks.servers.process import Server
+from trainer_hooks.frameworks.slime.servers.process import Server
 
 ROOT = Path(__file__).parents[3]
 MODULE = "plugins/megatron_rollout/version.py"

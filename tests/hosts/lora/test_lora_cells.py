@@ -17,7 +17,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.options.inherited_faults import handle_inherited_faults
 from trainer_hooks.frameworks.options.reference_updates import FOLDER
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.settings import Settings
 
 ROLLOUTS = 4
 #: Each rollout has two steps, and the model is offloaded between rollouts.

@@ -119,7 +119,7 @@ def served(app: Any) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespace]:
     """Start a server that knows the conversation, behind our version of Miles' router. Its first server is dead."""
-    from trainer_hooks.frameworks.miles_0_2.rollouts.retrying_router import FailoverRouter
+    from trainer_hooks.frameworks.miles.rollouts.retrying_router import FailoverRouter
 
     job = make_job(tmp_path_factory.mktemp("job"), characters=string.printable, chat_template=TEMPLATE)
     tokens, logprobs = learn(job / "hf")
@@ -173,7 +173,7 @@ def test_an_agent_calls_a_tool_and_its_session_is_one_sample(stack: SimpleNamesp
 def test_an_episode_that_loses_its_servers_waits_or_is_aborted(
     stack: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, version: object
 ) -> None:
-    from trainer_hooks.frameworks.miles_0_2.rollouts import retrying_sessions
+    from trainer_hooks.frameworks.miles.rollouts import retrying_sessions
 
     def lose_for_a_while() -> None:
         stack.router._remove_worker_url(stack.server)

@@ -13,8 +13,8 @@ from scripts import alone
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
 pytestmark = pytest.mark.only("miles")
 DISTILLS = "--use-opd --opd-type sglang --opd-log-prob-top-k 4 --opd-top-k-strategy only-teacher"

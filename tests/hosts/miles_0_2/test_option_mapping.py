@@ -10,9 +10,9 @@ from scripts import alone
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.adapter import adapter, installed_adapter, use_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.options.rules import RULES
+from trainer_hooks.frameworks.seam.adapter import adapter, installed_adapter, use_adapter
 
 pytestmark = [pytest.mark.only("miles"), pytest.mark.contract]
 ENGINE = "--rollout-backend megatron"
@@ -36,7 +36,7 @@ def configuration(words, names):
     sys.argv = ["train.py", *words]
     install(installed_adapter("miles"))
     config = importlib.import_module("miles.utils.arguments").parse_args()
-    fields = importlib.import_module("trainer_hooks.frameworks.miles_0_2.hooks").flattened_config(config)
+    fields = importlib.import_module("trainer_hooks.frameworks.miles.hooks").flattened_config(config)
     return {name: fields[name] for name in names}
 
 
@@ -97,7 +97,7 @@ def unknown_options_of_rules(words):
     install(chosen)
     importlib.import_module("miles.utils.arguments").parse_args()
     rules = [rule for table in (RULES, adapter().rules) for rules in table.values() for rule in rules]
-    view = importlib.import_module("trainer_hooks.frameworks.option_view").view
+    view = importlib.import_module("trainer_hooks.frameworks.seam.option_view").view
     return sorted({rule.flag for rule in rules if rule.name not in view(found[0])})
 
 

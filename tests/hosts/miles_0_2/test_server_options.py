@@ -15,8 +15,8 @@ from scripts import alone
 from megatron_rollout.serve import args as serve_args
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
 pytestmark = pytest.mark.only("miles")
 

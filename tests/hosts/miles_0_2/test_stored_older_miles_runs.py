@@ -150,7 +150,7 @@ def parsed(job, save, more):
 @pytest.fixture
 def resume(dense, tmp_path_factory, monkeypatch):
     """Return a function that gives a new executor the position of a rollout. Its servers are fakes."""
-    from trainer_hooks.frameworks.miles_0_2.executor import RolloutExecutorWithPositions
+    from trainer_hooks.frameworks.miles.executor import RolloutExecutorWithPositions
 
     miles = framework_module("ray.rollout.rollout_executor")
     for module in map(

@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 
 from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.frameworks.logged_metrics import metrics_in
+from trainer_hooks.frameworks.metrics.logged_metrics import metrics_in
 
 pytestmark = [pytest.mark.only("miles"), pytest.mark.timeout(LIMIT_S)]
 STOPPED = 130

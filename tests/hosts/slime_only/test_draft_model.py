@@ -20,7 +20,7 @@ from scripts import alone
 from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.testbed.job import options
 from tests.image.draft_checks import by_model
-from trainer_hooks.frameworks.slime_0_4.draft_model import target_only
+from trainer_hooks.frameworks.slime.servers.draft_model import target_only
 
 pytestmark = pytest.mark.only("slime")
 UPDATES = {

@@ -23,12 +23,12 @@ from slow_writes import differing, slow_writer
 from worlds import Harness, call, distance, train, weights
 
 from tests.chaos.testbed.job import make_job, options
-from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.inherited_faults import handle_inherited_faults
-from trainer_hooks.frameworks.slime_0_4.aborted_episodes import retry_aborted_episodes
-from trainer_hooks.frameworks.slime_0_4.rewards import normalize_by_prompt
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
+from trainer_hooks.frameworks.slime.rollouts.aborted_episodes import retry_aborted_episodes
+from trainer_hooks.frameworks.slime.rollouts.rewards import normalize_by_prompt
 
 pytestmark = pytest.mark.only("slime")
 

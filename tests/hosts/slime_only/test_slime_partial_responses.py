@@ -19,8 +19,8 @@ from megatron_rollout.runtime.ray_utils import send_signal
 from tests.chaos.testbed.nodes import session_commands
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.admin_token import admin_token
-from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.security.admin_token import admin_token
+from trainer_hooks.frameworks.security.auth import token_of
 
 pytestmark = pytest.mark.only("slime")
 

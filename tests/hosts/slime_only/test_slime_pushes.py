@@ -15,9 +15,9 @@ pytestmark = pytest.mark.only("slime")
 
 def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, error=None, **layout):
     """Run an update in which `fails(cell, engine)` decides. Return (cell, engine, success) of each push, and the deaths."""
-    from trainer_hooks.frameworks.driver import pool
-    from trainer_hooks.frameworks.rank.engine_guard import EngineLost
-    from trainer_hooks.frameworks.slime_0_4 import cells as slime_cells
+    from trainer_hooks.frameworks.slime.driver import cells as slime_cells
+    from trainer_hooks.frameworks.slime.driver import pool
+    from trainer_hooks.frameworks.slime.rank.engine_guard import EngineLost
 
     class FailingRank(slime_cells.SlimeRank):
         def push(self, version, engines, *rest):
@@ -61,7 +61,7 @@ def test_weights_that_no_engine_accepts_end_the_run(dense, tmp_path, monkeypatch
 
 
 def test_a_rank_stops_waiting_for_an_engine_that_hangs(tmp_path):
-    from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
+    from trainer_hooks.frameworks.slime.rank.engine_guard import EngineGuard
 
     with forked.cluster(str(tmp_path / "log")):
         (guard := EngineGuard(None, timeout_s=0.01)).get([Future()])
@@ -80,7 +80,7 @@ def test_a_cells_rendezvous_port_is_reserved_until_torch_listens_on_it():
 
 
 def test_one_rank_at_a_time_holds_the_cells_lock(monkeypatch):
-    from trainer_hooks.frameworks.rank.engine_guard import CellLock
+    from trainer_hooks.frameworks.slime.rank.engine_guard import CellLock
 
     store = dist.PrefixStore("cell", dist.HashStore())
     monkeypatch.setattr(dist.distributed_c10d, "_get_default_store", lambda: store)

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.frameworks.slime_0_4 import request_migration as slime_request_migration
-from trainer_hooks.frameworks.slime_0_4.request_migration import RequestMigration
+from trainer_hooks.frameworks.slime.rollouts import request_migration as slime_request_migration
+from trainer_hooks.frameworks.slime.rollouts.request_migration import RequestMigration
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(120)]
 #: Tokens are bytes. An abort comes after two of the response's, in the middle of a character.

@@ -8,8 +8,8 @@ import pytest
 import ray
 import torch
 
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import Options
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import Options
 
 pytestmark = pytest.mark.only("slime")
 
@@ -36,9 +36,9 @@ def make_batch(rng, count):
 
 @pytest.mark.parametrize(("count", "steps"), [(9, [[0, 3, 4], [5, 6, 7, 8]]), (1, [[0, 1]]), (2, [[2, 2], [1, 2]])])
 def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
+    from trainer_hooks.frameworks.batches.stored_batch import STORED, with_filler
     from trainer_hooks.frameworks.driver import schedule
-    from trainer_hooks.frameworks.slime_0_4 import batches
-    from trainer_hooks.frameworks.stored_batch import STORED, with_filler
+    from trainer_hooks.frameworks.slime.rollouts import batches
 
     objects = []
     monkeypatch.setattr(ray, "put", lambda value: objects.append(pickle.dumps(value)) or len(objects) - 1)
@@ -70,8 +70,8 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
 
 
 def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monkeypatch):
-    from trainer_hooks.frameworks.slime_0_4 import batches
-    from trainer_hooks.frameworks.stored_batch import STORED
+    from trainer_hooks.frameworks.batches.stored_batch import STORED
+    from trainer_hooks.frameworks.slime.rollouts import batches
 
     converted, as_tensor = [], torch.as_tensor
     monkeypatch.setattr(torch, "as_tensor", lambda row, **named: converted.append(row) or as_tensor(row, **named))

@@ -18,7 +18,7 @@ _OPTIONS = """--num-trainer-cells 2 --cross-cell-timeout 5 --max-cell-restarts 1
     --custom-megatron-init-path broken_nodes.on_init
     --custom-megatron-before-train-step-hook-path broken_nodes.before_step"""
 #: The launcher, with margins at which a start that hangs is given up, and the spare is taken, before the run ends.
-_LAUNCHER = """import runpy, trainer_hooks.frameworks.timeouts as timeouts
+_LAUNCHER = """import runpy, trainer_hooks.frameworks.options.timeouts as timeouts
 import trainer_hooks.cells.supervision.hardware as hardware
 timeouts.MARGIN_S = hardware._NEW_S = 5.0
 runpy.run_module("trainer_hooks.slime", run_name="__main__", alter_sys=True)"""

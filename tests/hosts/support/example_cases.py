@@ -16,7 +16,7 @@ import httpx
 from framework_modules import framework_module as module
 from PIL import Image
 
-from trainer_hooks.frameworks.rollouts.known_experts import drop_known_experts
+from trainer_hooks.frameworks.slime.rollouts.known_experts import drop_known_experts
 
 CHECKOUT = Path(module("utils").__path__[0]).parents[1]
 CHAT = "<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n"
@@ -71,7 +71,7 @@ async def plain_posts(stack, patches, path=None):
 
 
 async def streaming(stack, patches):
-    from trainer_hooks.frameworks.slime_0_4.request_migration import retry_streams
+    from trainer_hooks.frameworks.slime.rollouts.request_migration import retry_streams
 
     owner = module("rollout.sglang_streaming_rollout")
     patches.setattr(owner, "generate_streaming", owner.generate_streaming)

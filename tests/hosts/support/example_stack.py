@@ -27,8 +27,8 @@ from framework_runs import PYTHON
 
 from megatron_rollout.types import FIELDS_PROBE
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers.router import HttpRouter
-from trainer_hooks.frameworks.timeouts import extend_retries
+from trainer_hooks.frameworks.options.timeouts import extend_retries
+from trainer_hooks.frameworks.slime.servers.router import HttpRouter
 
 #: Seconds after which a dead worker leaves sglang-router. The supervisor takes up to 2 s.
 NOTICED_S = 1.0

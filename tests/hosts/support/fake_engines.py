@@ -8,8 +8,8 @@ from cells import Engine, Manager
 from framework_modules import framework_module
 from worlds import TrainActor
 
-from trainer_hooks.frameworks.servers.control import entry_of
-from trainer_hooks.frameworks.servers.states import ServerEvent
+from trainer_hooks.frameworks.slime.servers.control import entry_of
+from trainer_hooks.frameworks.slime.servers.states import ServerEvent
 
 
 class RecordingEngine(Engine):

@@ -23,12 +23,12 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit.staleness import AheadRules
 from trainer_hooks.events.log import Event
-from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.trainer_protocols import flattened
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
+from trainer_hooks.frameworks.seam.protocols import flattened
+from trainer_hooks.frameworks.seam.settings import Settings
 
 AHEAD = "--max-rollouts-ahead 2 --use-tis"
 FILTERED = f"{AHEAD} --over-sampling-batch-size 6 --dynamic-sampling-filter-path {__name__}.keeps_some"

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
 from trainer_hooks.frameworks.releases.installed import Installed
+from trainer_hooks.frameworks.seam.adapter import installed_adapter, use_adapter
 
 
 @functools.cache

@@ -7,8 +7,8 @@ from framework_modules import framework_module
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.adapter import installed_adapter
 from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
 
 def configuration(job, more):

@@ -13,13 +13,13 @@ from miles.utils.args.trainer_utils import compute_trainer_config
 from miles.utils.dp_schedule import TrainParallelConfig
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
 
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.miles_0_2 import store
-from trainer_hooks.frameworks.miles_0_2.cell_rank import CellActor
-from trainer_hooks.frameworks.miles_0_2.cells import MilesCells
+from trainer_hooks.frameworks.batches.step_plan import whole_trainer
+from trainer_hooks.frameworks.batches.stored_batch import STORED
+from trainer_hooks.frameworks.miles import store
+from trainer_hooks.frameworks.miles.cell_rank import CellActor
+from trainer_hooks.frameworks.miles.cells import MilesCells
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.step_plan import whole_trainer
-from trainer_hooks.frameworks.stored_batch import STORED
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 object_store._RayStoreObjectRef = SimpleNamespace  # It checks for a reference, and our `ray.put` returns the value.
 #: The command line and the launcher's `Parsed` of each parse. The options name theirs by its position.

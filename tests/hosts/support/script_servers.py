@@ -10,7 +10,7 @@ from unittest import mock
 from framework_modules import framework_module
 
 from megatron_rollout.serve import args as server_args
-from trainer_hooks.frameworks.servers import process
+from trainer_hooks.frameworks.slime.servers import process
 
 
 class Started(Exception):

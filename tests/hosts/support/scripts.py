@@ -41,14 +41,14 @@ from megatron_rollout.config.engine import EngineConfig  # noqa: E402
 from megatron_rollout.config.flags import ConfigError  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES  # noqa: E402
-from trainer_hooks.frameworks.adapter import installed_adapter, use_adapter  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
 from trainer_hooks.frameworks.launcher.step_gate import refuse_unread_code, unread_code  # noqa: E402
 from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems  # noqa: E402
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems  # noqa: E402
-from trainer_hooks.frameworks.settings import Settings  # noqa: E402
+from trainer_hooks.frameworks.seam.adapter import installed_adapter, use_adapter  # noqa: E402
+from trainer_hooks.frameworks.seam.settings import Settings  # noqa: E402
 
 LIMIT_S = 60
 ADAPTER = use_adapter(installed_adapter(FRAMEWORK))

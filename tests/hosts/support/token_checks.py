@@ -9,7 +9,7 @@ import psutil
 from framework_runs import LIMIT_S, job_processes, wait_until
 from test_rollouts import servers
 
-from trainer_hooks.frameworks.admin_token import TOKEN_FILE
+from trainer_hooks.frameworks.security.admin_token import TOKEN_FILE
 
 
 def check_servers_refuse_strangers(run, log, saved, output):

@@ -7,7 +7,7 @@ from argparse import Namespace
 
 from megatron_rollout.patches import Original
 from trainer_hooks.cells.ranks.undefined_weights import check_model
-from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 
 def check_saves(args: Namespace | None = None) -> None:

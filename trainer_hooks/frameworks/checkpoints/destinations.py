@@ -22,8 +22,8 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.refusals import new_directories
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import saving_roles
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import saving_roles
 
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}")
 #: One of these files shows that a Hugging Face model is complete.

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from megatron_rollout.runtime.directories import write_atomically
 from megatron_rollout.runtime.threads import in_daemon_thread, wait_until
-from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.migrations.position_folders import flat_position
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.

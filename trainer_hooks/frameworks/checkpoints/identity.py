@@ -16,8 +16,8 @@ from typing import Any
 
 from trainer_hooks.frameworks.checkpoints import adapters, directories
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of, tracked
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, tracker_of
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
 
 logger = logging.getLogger(__name__)
 

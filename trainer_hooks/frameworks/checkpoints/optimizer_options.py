@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from megatron_rollout.patches import Original, patched
-from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 #: The entries of a parameter group that come from options. The scheduler derives `lr` and `weight_decay` from them.
 _SETTINGS = ("max_lr", "min_lr", "start_wd", "end_wd", "betas", "eps", "momentum", "momentum_beta")

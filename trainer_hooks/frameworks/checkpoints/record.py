@@ -21,14 +21,14 @@ from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.state import named_tensors, raw_tensor
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.background import shards_of
 from trainer_hooks.frameworks.checkpoints.checked_saves import check_saves
 from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices
-from trainer_hooks.frameworks.credentials import filter_checkpoints
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.security.credentials import filter_checkpoints
 
 if TYPE_CHECKING:
     from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler

@@ -17,7 +17,7 @@ from trainer_hooks.frameworks.checkpoints.directories import (
 )
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.option_view import view
 
 
 def new_directories(args: Namespace, *, of_log: bool = True) -> str:

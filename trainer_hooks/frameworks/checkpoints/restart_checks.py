@@ -15,9 +15,9 @@ from pathlib import Path
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import output_option
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import output_option
 
 _WEIGHT_FILES = ("*.safetensors", "*.bin", "*.distcp", "mp_rank_*/*.pt")
 

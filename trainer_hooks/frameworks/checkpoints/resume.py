@@ -14,7 +14,6 @@ from pathlib import Path
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.directories import set_aside, write_atomically
 from trainer_hooks.events.log import EventLog, LogCorrupt, LogInUse, iter_events
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import directories, load_options
 from trainer_hooks.frameworks.checkpoints.damage import damage_of_checkpoint, damage_of_position
 from trainer_hooks.frameworks.checkpoints.destinations import check_destinations
@@ -33,11 +32,12 @@ from trainer_hooks.frameworks.checkpoints.refusals import (
     remedy_for,
 )
 from trainer_hooks.frameworks.checkpoints.restart_checks import note_initial_weights, note_missing_log, note_resume
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState, options_digest
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.same_model import check_model, describe_model
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.restart_state import RestartState, options_digest
-from trainer_hooks.frameworks.settings import Settings, output_option, saving_roles
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings, output_option, saving_roles
 
 logger = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_ro
 from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings, saving_roles
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings, saving_roles
 
 logger = logging.getLogger(__name__)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from argparse import Namespace
 
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.settings import roles as role_names
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.seam.settings import roles as role_names
 
 logger = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_s
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices, new_directories
 from trainer_hooks.frameworks.checkpoints.roles import paired_checkpoints
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 #: Megatron's options that decide what the weights compute.
 _MODEL_OPTIONS = """

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 #: The --save-interval of a script that has none. The frameworks then save only after the last rollout, or each epoch.
 ONLY_AT_THE_END = 2**31 - 1

@@ -27,9 +27,12 @@ from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, Hung
 from trainer_hooks.cells.supervision.remote_exits import StartingRanks
 from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
-from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
-from trainer_hooks.frameworks.cell_data import CellData, CellPlace
+from trainer_hooks.frameworks.batches.cell_data import CellData, CellPlace
+from trainer_hooks.frameworks.batches.loss_inputs import check_numbers
+from trainer_hooks.frameworks.batches.step_plan import plan_of
+from trainer_hooks.frameworks.batches.stored_batch import STORED, filler_rows, publish_values
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
+from trainer_hooks.frameworks.driver.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.driver.live_groups import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.driver.sample_statistics import finite_means
@@ -40,14 +43,11 @@ from trainer_hooks.frameworks.driver.skipping import Omissions, longest_trained,
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_cell
-from trainer_hooks.frameworks.loss_inputs import check_numbers
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.options.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import training_roles
-from trainer_hooks.frameworks.step_plan import plan_of
-from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values
-from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
-from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import Batch, BuildDpSchedule, Placement
+from trainer_hooks.frameworks.seam.settings import training_roles
 from trainer_hooks.stop.listener import listener
 
 

@@ -12,8 +12,8 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import saving_roles
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import saving_roles
 
 
 class SavingCells(Protocol):

@@ -7,9 +7,9 @@ from argparse import Namespace
 from collections.abc import Iterable
 
 from trainer_hooks.events.log import Event
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from trainer_hooks.cells.supervision.limits import SLOWEST, Stopwatch
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks import timeouts
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.options import timeouts
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)

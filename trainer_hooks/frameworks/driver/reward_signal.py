@@ -6,9 +6,9 @@ from argparse import Namespace
 from numbers import Real
 
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import Batch
 from trainer_hooks.samples.zero_advantages import SignalStreak, cause_of_equal_rewards
 
 

@@ -28,9 +28,9 @@ from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.driver.tracking import RunTracker
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.phases import timed
-from trainer_hooks.frameworks.settings import Settings, saving_roles
+from trainer_hooks.frameworks.metrics.phases import timed
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings, saving_roles
 from trainer_hooks.run_base import RunBase
 from trainer_hooks.stop.ending import Ending
 from trainer_hooks.stop.listener import listener

@@ -8,9 +8,9 @@ from math import isfinite
 from numbers import Real
 from statistics import fmean
 
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.stored_batch import MASK_SUMS
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.batches.stored_batch import MASK_SUMS
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import Batch
 
 #: The columns whose mean, maximum and minimum --log-multi-turn logs, with the beginning of those metrics' names.
 _MULTI_TURN = {

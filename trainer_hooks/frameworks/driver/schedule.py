@@ -7,10 +7,10 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 
 from megatron_rollout.sharding.packing import pad_length
-from trainer_hooks.frameworks.cell_data import CellData
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.stored_batch import StoredSamples
-from trainer_hooks.frameworks.trainer_protocols import BuildDpSchedule, DpSchedule
+from trainer_hooks.frameworks.batches.cell_data import CellData
+from trainer_hooks.frameworks.batches.stored_batch import StoredSamples
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import BuildDpSchedule, DpSchedule
 
 
 class Schedule:

@@ -8,8 +8,8 @@ from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 #: The work for which a stop waits from the beginning of a rollout's training until all roles can save that rollout.
 ROLLOUT = "training of this rollout"

@@ -12,12 +12,12 @@ from statistics import fmean
 from megatron_rollout.sharding.split import PARTITION, STEP_ROWS, split_train_data_by_dp
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.train_group import Share
-from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.batches.cell_data import CellData
+from trainer_hooks.frameworks.batches.step_plan import plan_of
+from trainer_hooks.frameworks.batches.stored_batch import STORED, with_filler
 from trainer_hooks.frameworks.driver.sample_statistics import statistics_of
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED
-from trainer_hooks.frameworks.step_plan import plan_of
-from trainer_hooks.frameworks.stored_batch import STORED, with_filler
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.seam.protocols import Batch
 
 type BuildMicroBatches = Callable[[Batch, Sequence[Sequence[int]], Sequence[int], int], CellData]
 

@@ -13,15 +13,15 @@ from numbers import Real
 import ray
 import torch
 
-from trainer_hooks.frameworks.cell_data import Skipped
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.batches.cell_data import Skipped
+from trainer_hooks.frameworks.batches.stored_batch import MASK_SUMS, STORED
 from trainer_hooks.frameworks.options.args import raise_if
 from trainer_hooks.frameworks.options.lean_steps import Work, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.stored_batch import MASK_SUMS, STORED
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import Batch
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
 logger = logging.getLogger(__name__)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
 
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work
 from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.samples.zero_advantages import LEAN, Saving, StepTimes
 
 KEEP_ACTIVATIONS = "--recompute-method block --recompute-num-layers 0"

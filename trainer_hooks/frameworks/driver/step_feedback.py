@@ -10,9 +10,9 @@ from trainer_hooks.frameworks.driver.lean_gain import LeanGain
 from trainer_hooks.frameworks.driver.reward_signal import RewardSignal
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions, zero_share
 from trainer_hooks.frameworks.driver.step_advice import StepSavings
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import script_is_asynchronous
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import Batch
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, SavingAdvice, StepTimes
 
 logger = logging.getLogger(__name__)

@@ -19,8 +19,8 @@ from trainer_hooks.events.metrics_file import MetricsWriter
 from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
-from trainer_hooks.frameworks.phases import PHASES, TRAINER_TIMES
-from trainer_hooks.frameworks.server_status import ServerStatus
+from trainer_hooks.frameworks.metrics.phases import PHASES, TRAINER_TIMES
+from trainer_hooks.frameworks.metrics.server_status import ServerStatus
 from trainer_hooks.samples.zero_advantages import SHARE, StepTimes
 
 logger = logging.getLogger(__name__)

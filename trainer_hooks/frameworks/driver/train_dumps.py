@@ -8,7 +8,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.option_view import view
 
 
 def dump_of_cell(args: Namespace, index: int) -> str:

@@ -12,18 +12,18 @@ from typing import Any
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.credentials import without_credentials
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.load_options import NAMES
 from trainer_hooks.frameworks.checkpoints.refusals import new_directories
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.command_line import options_in
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import SETTINGS, Settings, describe_optimizer
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_optimizer
 
 #: Other lines of the plan say what a launch loads and where it saves. The roles' file counts through their options.
 _NOT_COMPARED = (

@@ -11,14 +11,14 @@ from argparse import Namespace
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.step_gate import unread_code
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.lean_steps import Work, describe_kept, needs_of, omitted
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.options.zero_advantages import trainer_functions
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.targets import Feature
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.seam.targets import Feature
 from trainer_hooks.samples.zero_advantages import LEAN
 
 _UNREAD = "the trainer runs code that the plugin has not read: {}"

@@ -11,9 +11,9 @@ from pathlib import Path
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.destinations import has_finished_export, staging_folders
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.seam.option_view import view
 
 logger = logging.getLogger(__name__)
 

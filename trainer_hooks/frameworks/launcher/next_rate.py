@@ -10,8 +10,8 @@ from typing import Any
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.identity import common_state, loaded_rollout
 from trainer_hooks.frameworks.checkpoints.resume import Start
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.runs.schedule import check_schedule
 
 _LENGTH_OPTIONS = ("num_rollout", "num_epoch", "rollout_batch_size", "n_samples_per_prompt")

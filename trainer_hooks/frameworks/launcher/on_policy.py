@@ -12,12 +12,12 @@ from megatron_rollout.config.flags import raise_if
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import layout
-from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import script_is_asynchronous
 from trainer_hooks.frameworks.options.rules import ON_POLICY, rule_problems
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 logger = logging.getLogger(__name__)
 

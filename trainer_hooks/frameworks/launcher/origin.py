@@ -9,7 +9,6 @@ from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.arguments import RunPoint
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.branches import Checkpoint, checkpoints_in, resolve
 from trainer_hooks.frameworks.checkpoints.directories import (
     holds_checkpoints,
@@ -20,13 +19,14 @@ from trainer_hooks.frameworks.checkpoints.directories import (
 )
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, readable_events
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.resume import Start, has_lost_position
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.launcher.run_dir import Command
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
-from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 _OTHER_ORIGINS = ("--ckpt-step", "--start-rollout-id", "--finetune", "--critic-load")
 

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from megatron_rollout import __version__
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.resume import Start
@@ -20,12 +19,13 @@ from trainer_hooks.frameworks.launcher.memory_estimate import describe_memory
 from trainer_hooks.frameworks.launcher.next_rate import next_rate
 from trainer_hooks.frameworks.launcher.origin import check_origin
 from trainer_hooks.frameworks.launcher.run_dir import Command
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
 from trainer_hooks.frameworks.options.lean_steps import describe, describe_metrics, needs_of
 from trainer_hooks.frameworks.options.reference_updates import choose_reference
 from trainer_hooks.frameworks.options.rules import ROLLOUTS
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import SKIP
 
 

@@ -26,14 +26,14 @@ from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints import load_options
 from trainer_hooks.frameworks.checkpoints.branches import checkpoints_in
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, tracked, tracker_of
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
 from trainer_hooks.frameworks.launcher.command_line import Option, options_in, typed_words, users_options
 from trainer_hooks.frameworks.launcher.override_files import OverrideFile, read_yaml
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.rules import CELLS
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.stop.ending import is_end, last_turn
 
 _REPLACED = "--load --save --critic-load --critic-save --megatron-config-path"

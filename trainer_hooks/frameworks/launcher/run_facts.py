@@ -17,7 +17,7 @@ from pathlib import Path
 
 from megatron_rollout import __version__
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.option_view import view
 
 FACTS_FILE = "run_facts.json"
 #: The layout has this key only if the run is meant to have no logprob mismatch at all.

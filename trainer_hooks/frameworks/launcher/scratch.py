@@ -17,14 +17,14 @@ from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.failures import needed_directory
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
 from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.launcher.override_files import Options, OverrideFile, read_yaml
 from trainer_hooks.frameworks.launcher.run_dir import temporary_directory
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
 
 logger = logging.getLogger(__name__)
 

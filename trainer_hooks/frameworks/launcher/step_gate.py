@@ -12,16 +12,16 @@ from argparse import Namespace
 from dataclasses import dataclass
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY
 from trainer_hooks.frameworks.options.zero_advantages import trainer_functions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.targets import Feature
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.seam.targets import Feature
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
 logger = logging.getLogger(__name__)

@@ -18,15 +18,15 @@ from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from megatron_rollout.serve.sglang_variables import variable_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
-from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
-from trainer_hooks.frameworks.settings import SETTINGS, Settings, roles
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, roles
+from trainer_hooks.frameworks.security.auth import token_of
 from trainer_hooks.samples.zero_advantages import LEAN
 
 if TYPE_CHECKING:
-    from trainer_hooks.frameworks.trainer_protocols import ServerGroupConfig
+    from trainer_hooks.frameworks.seam.protocols import ServerGroupConfig
 
 BACKEND = "megatron"
 RUN_DIR = "--run-dir"

@@ -17,12 +17,12 @@ from typing import Any
 
 from megatron_rollout.config.flags import raise_if
 from megatron_rollout.patches import Original, patched, wrapper_of
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.options.zero_advantages import is_built_in_tis
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
+from trainer_hooks.frameworks.seam.option_view import view
 
 
 @dataclass(frozen=True, kw_only=True)

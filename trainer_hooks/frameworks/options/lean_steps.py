@@ -10,12 +10,12 @@ import enum
 from argparse import Namespace
 from collections.abc import Mapping
 
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.options.zero_advantages import skip_obstacles, trainer_functions
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED
 
 #: One in so many rollouts is complete. It must stay below `limits.MEMORY`, so that the hang timeouts remember one.

@@ -8,10 +8,10 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.config_summary import ROPE_SCALING, config_file, summarize_config
 from megatron_rollout.model.hf_config import read_architecture
-from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.targets import Feature
+from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.targets import Feature
 
 #: The only scaling of RoPE that the frameworks can give Megatron, with --use-rope-scaling.
 _LLAMA_3_1 = dict(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import raise_if, wants_megatron
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
+from trainer_hooks.frameworks.seam.option_view import view
 
 
 def can_keep_activations(args: Namespace) -> bool:

@@ -11,10 +11,10 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import CELLS, SKIP, broken_rules
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 _HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
 #: Hooks that do not run in the trainer's step. Any rewards that they compute are already in the advantages that we

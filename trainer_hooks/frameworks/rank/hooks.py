@@ -22,16 +22,16 @@ from torch.nn import Module
 from megatron_rollout.distributed.process_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.background import isolate_writer
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rank.padding import Padding, allow_masked_samples
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import Batch
 
 
 def install(rank: FrameworkRank) -> None:

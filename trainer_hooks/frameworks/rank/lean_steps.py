@@ -7,11 +7,11 @@ from contextlib import ExitStack
 from typing import Any
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.cell_data import CellData, Skipped
-from trainer_hooks.frameworks.init_hooks import expose_to_patches
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.batches.cell_data import CellData, Skipped
 from trainer_hooks.frameworks.options.lean_steps import Work, is_lean, needs_of, omitted
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.init_hooks import expose_to_patches
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.samples.zero_advantages import named_of_trained
 
 

@@ -18,9 +18,9 @@ from megatron_rollout.runtime.directories import replacing
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.record import weights_part
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.reference_updates import ACTOR, FOLDER, equals_actor
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 type _Backups = Mapping[str, Mapping[str, Any]]
 

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from trainer_hooks.frameworks.phases import PhaseFields, timed
+from trainer_hooks.frameworks.metrics.phases import PhaseFields, timed
 
 
 @dataclass

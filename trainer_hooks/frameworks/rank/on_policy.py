@@ -24,11 +24,11 @@ from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.runtime.device import device
 from megatron_rollout.types import GREEDY_BELOW
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 
 logger = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import Original, PatchError
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
 
 _OUT_OF_MEMORY = re.compile("out of memory|can't allocate memory|_ALLOC_FAILED")
 

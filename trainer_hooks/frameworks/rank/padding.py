@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 
 class Padding:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 #: The arguments of `get_log_probs_and_entropy` that leave its softmax as it is.
 _KNOWN_ARGUMENTS = (

@@ -17,10 +17,10 @@ from megatron.core import parallel_state as mpu
 
 from megatron_rollout.patches import Original
 from megatron_rollout.sharding.split import BATCH_WIDE
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.cell_data import Metric
+from trainer_hooks.frameworks.batches.cell_data import Metric
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.protocols import Batch
 
 
 class RolloutMetrics:

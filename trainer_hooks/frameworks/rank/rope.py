@@ -13,9 +13,9 @@ from torch.nn import Module
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.rope import architecture_with_missing_rope, factor_to_check
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
 
 logger = logging.getLogger(__name__)
 

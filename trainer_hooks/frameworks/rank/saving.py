@@ -20,11 +20,11 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.reference_updates import has_moved
 from trainer_hooks.frameworks.rank.moved_reference import save_reference, saved_reference
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.trainer_protocols import WeightBackups
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import WeightBackups
+from trainer_hooks.frameworks.seam.settings import Settings
 
 #: The options that make the frameworks do more in a save than write the checkpoint.
 _AFTER_CHECKPOINT = ("save_hf", "custom_megatron_post_save_hook_path")

@@ -26,10 +26,10 @@ from trainer_hooks.cells.ranks.state import (
 from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.rank.saving import SavingRank
+from trainer_hooks.frameworks.seam.option_view import view
 
 if TYPE_CHECKING:
     from megatron.core.optimizer import MegatronOptimizer

@@ -12,7 +12,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.adapter import adapter
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 STEPS_FOLDER = "steps"
 

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from statistics import fmean
 
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.phases import TRAINER_TIMES
-from trainer_hooks.frameworks.trainer_protocols import LogMetrics
+from trainer_hooks.frameworks.metrics.phases import TRAINER_TIMES
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import LogMetrics
 
 logger = logging.getLogger(__name__)
 

@@ -27,12 +27,11 @@ from megatron_rollout.runtime.fault_injection import fault_point
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
-from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Skipped
+from trainer_hooks.frameworks.batches.cell_data import CellData, CellPlace, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.metrics.phases import PHASES
 from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle, model_skip_obstacles
-from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
 from trainer_hooks.frameworks.rank.mtp_metrics import mtp_sums
@@ -40,8 +39,9 @@ from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import Batch, DataIterator
 from trainer_hooks.frameworks.servers.port_claims import hold_free_port
-from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 from trainer_hooks.samples.zero_advantages import means_of_trained
 
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.adapter import Adapter
 from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import differing_files
-from trainer_hooks.frameworks.targets import Feature
+from trainer_hooks.frameworks.seam.adapter import Adapter
+from trainer_hooks.frameworks.seam.targets import Feature
 
 #: The features that a user asks for.
 OPTIONS = tuple(feature for feature in Feature if feature.startswith("--"))

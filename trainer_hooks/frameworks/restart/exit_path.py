@@ -13,17 +13,17 @@ from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.checkpoints.directories import is_full
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.growth import MoreGpus
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
 from trainer_hooks.frameworks.restart.relaunch import grow, restart
 from trainer_hooks.frameworks.restart.start_clock import start_clock
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.stop import STOPPED
 from trainer_hooks.stop.ending import Ending, log_ending
 from trainer_hooks.stop.listener import listener

@@ -24,8 +24,8 @@ from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus, live_nodes
 from trainer_hooks.events.ledger import MEMORY_S, Ledger
 from trainer_hooks.events.log import Event
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
+from trainer_hooks.frameworks.seam.adapter import adapter
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.health import first_line, node_of_actor
 from trainer_hooks.events.log import LogInUse
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.restart.losses import StartFailed, is_refusal, names_an_option
-from trainer_hooks.frameworks.restart_state import RestartState
 
 logger = logging.getLogger(__name__)
 

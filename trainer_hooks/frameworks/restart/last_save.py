@@ -15,8 +15,8 @@ from trainer_hooks.frameworks.driver.live_groups import (
     last_trained,
     live_groups,
 )
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.restart.losses import loses_trainers
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.stop.ending import CANCELLED
 from trainer_hooks.stop.listener import listener
 

@@ -10,15 +10,15 @@ from argparse import Namespace
 from typing import Any, NoReturn
 
 from megatron_rollout.patches import Original
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.restart.exit_path import end_launch
 from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes
 from trainer_hooks.frameworks.restart.relaunch import leave
 from trainer_hooks.frameworks.restart.resize import fit_to_cluster
 from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.restart.wandb_outage import outlast_wandb_outages
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
 
 #: The options of this process's run with trainer cells, once the script has parsed them.
 _cell_runs: list[Namespace] = []

@@ -16,10 +16,10 @@ from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.diagnosis import GPU_OR_NETWORK, Cause, DiagnosedError, Diagnosis
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.loss_inputs import BadSample
+from trainer_hooks.frameworks.batches.loss_inputs import BadSample
 from trainer_hooks.frameworks.restart.policy import Failure
 from trainer_hooks.frameworks.restart.start_clock import start_clock
-from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing, WeightsNotFinite
+from trainer_hooks.frameworks.servers.losses import NoLiveEngines, UpdateKeepsFailing, WeightsNotFinite
 
 
 class StartFailed(NoLiveCells):

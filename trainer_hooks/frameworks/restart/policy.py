@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from trainer_hooks.cells.supervision.diagnosis import Cause
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 
 #: The pause after a failed start, by the number of restarts so far. Starts fail within minutes in an outage, so the
 #: restarts would otherwise be used up before it ends.

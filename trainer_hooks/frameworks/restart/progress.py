@@ -8,9 +8,9 @@ from pathlib import Path
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.checkpoints.restart_state import options_digest
 from trainer_hooks.frameworks.restart.policy import Progress
-from trainer_hooks.frameworks.restart_state import options_digest
+from trainer_hooks.frameworks.seam.option_view import view
 
 
 def progress_of(args: Namespace) -> Progress:

@@ -19,11 +19,11 @@ from typing import NoReturn
 from megatron_rollout.patches import require
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.failures import save_traceback
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.restart import pause
 from trainer_hooks.frameworks.restart.losses import failure_of
 from trainer_hooks.frameworks.restart.policy import decide
 from trainer_hooks.frameworks.restart.progress import progress_of
-from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.stop import REQUEST, STOPPED
 from trainer_hooks.stop.listener import listener
 

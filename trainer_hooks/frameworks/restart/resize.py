@@ -16,8 +16,8 @@ from fractions import Fraction
 from megatron_rollout.runtime.placement import connected_ray
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.driver.growth import GpuRequest
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings, roles
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings, roles
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from megatron_rollout.patches import Original, wrapper_of
-from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from trainer_hooks.events.stored_samples import store_samples
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.trainer_protocols import flattened
+from trainer_hooks.frameworks.seam.protocols import flattened
+from trainer_hooks.frameworks.seam.settings import Settings
 
 #: Episodes are long, so only this many of a rollout are stored, and they share one budget of characters.
 _SHOWN = 256

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Any
 
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.settings import Settings, load_function
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings, load_function
 
 _HOOK = f"{__name__}.log_evaluation"
 #: The latest evaluation's mean reward for each dataset, under the ID of its rollout.

@@ -6,9 +6,9 @@ import time
 from argparse import Namespace
 from collections.abc import Iterable
 
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.trainer_protocols import flattened
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import flattened
 
 
 class GenerationTimer:

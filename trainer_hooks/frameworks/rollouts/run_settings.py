@@ -18,10 +18,10 @@ from typing import Any
 from megatron_rollout.config.engine import ENGINE_FLAGS
 from trainer_hooks.events.formats import RUN_SETTINGS_FORMAT
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.adapter import adapter
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.path_options import TURNED_OFF, WRITTEN, listed_name
-from trainer_hooks.frameworks.settings import Settings, load_function
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings, load_function
 
 logger = logging.getLogger(__name__)
 

@@ -14,10 +14,10 @@ from typing import Any
 
 from megatron_rollout.refit.version_labels import DEFAULT_LABEL
 from trainer_hooks.audit.staleness import find_stale, is_allowed
-from trainer_hooks.frameworks.adapter import adapter
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
-from trainer_hooks.frameworks.option_view import view
-from trainer_hooks.frameworks.trainer_protocols import flattened
+from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.protocols import flattened
 
 #: The options with which a sample can be older than its rollout, or come from other servers.
 _KEEP_SAMPLES = (

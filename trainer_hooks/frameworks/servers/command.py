@@ -17,12 +17,12 @@ from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIA
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.serve.ignored_flags import NO_WARNINGS
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
-from trainer_hooks.frameworks.admin_token import admin_token
-from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.frameworks.security.admin_token import admin_token
+from trainer_hooks.frameworks.security.auth import token_of
 from trainer_hooks.frameworks.servers.interpreter import compare_version
 from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
-from trainer_hooks.frameworks.settings import Settings
 
 logger = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.option_view import view
 
 #: A placeholder algorithm name. The frameworks log acceptance metrics whenever an algorithm is set. It is not passed on
 #: to the servers.

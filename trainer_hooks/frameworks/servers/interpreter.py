@@ -11,7 +11,7 @@ from argparse import Namespace
 
 from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError, raise_if
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.option_view import view
 
 logger = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.option_view import view
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.servers.interpreter import ask_python
 
 #: Prints the NCCL version and backend of an environment, unless its packages show that they are those in `sys.argv`.

@@ -18,8 +18,8 @@ from urllib.parse import urlsplit
 
 from megatron_rollout.runtime.threads import in_daemon_thread
 from trainer_hooks.cells.supervision.limits import Stopwatch
-from trainer_hooks.frameworks.option_view import view
 from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.seam.option_view import view
 
 #: The default of --rollout-silence-timeout.
 SILENCE_S = 120.0

@@ -2,15 +2,15 @@
 
 from argparse import Namespace
 
-from trainer_hooks.frameworks import loss_inputs, restart_state
-from trainer_hooks.frameworks.checkpoints import resume
+from trainer_hooks.frameworks.batches import loss_inputs
+from trainer_hooks.frameworks.checkpoints import restart_state, resume
 from trainer_hooks.frameworks.driver import cell_group, run
 from trainer_hooks.frameworks.driver.growth import MoreGpus
 from trainer_hooks.frameworks.restart import failed_nodes, relaunch, start_clock
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
+from trainer_hooks.frameworks.servers.losses import NoLiveEngines
 
 ENVIRONMENT_READERS = (restart_state,)
 

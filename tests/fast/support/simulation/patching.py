@@ -24,13 +24,13 @@ from trainer_hooks.cells.ranks import rank
 from trainer_hooks.cells.supervision import exits, health, remote_exits, save_watch, stacks
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.events import log
-from trainer_hooks.frameworks import actor_start
-from trainer_hooks.frameworks.adapter import use_adapter
 from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.frameworks.driver import cell_group, pool
-from trainer_hooks.frameworks.rank import engine_guard
-from trainer_hooks.frameworks.servers import manager, supervisor
-from trainer_hooks.frameworks.servers import service as service_module
+from trainer_hooks.frameworks.driver import actor_start, cell_group
+from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.frameworks.slime.driver import pool
+from trainer_hooks.frameworks.slime.rank import engine_guard
+from trainer_hooks.frameworks.slime.servers import manager, supervisor
+from trainer_hooks.frameworks.slime.servers import service as service_module
 
 #: The running schedule.
 world = None

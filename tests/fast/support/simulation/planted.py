@@ -39,27 +39,27 @@ BUGS = {
     ),
     "shares are not rotated": ("cells/retries.py", "self.rotation += 1", "pass", "nan"),
     "the router gets servers before their weights": (
-        "frameworks/servers/supervisor.py",
+        "frameworks/slime/servers/supervisor.py",
         "processes = [server.process for server in self._in(ServerState.SERVING)]",
         "processes = [server.process for server in self.servers if server.state is not ServerState.STARTING]",
     ),
     "a server with a wrong version stays": (
-        "frameworks/servers/supervisor.py",
+        "frameworks/slime/servers/supervisor.py",
         "elif self.reports_versions:",
         "elif False:",
     ),
     "server steps have no deadline": (
-        "frameworks/servers/supervisor.py",
+        "frameworks/slime/servers/supervisor.py",
         "elif self._clock() > step.deadline:",
         "elif False:",
     ),
     "the offload does not wait for a starting server": (
-        "frameworks/servers/service.py",
+        "frameworks/slime/servers/service.py",
         "self._wait(lambda: all(supervisor.memory_settled for supervisor in self._supervisors.values()), self._limit_s)",
         "pass",
     ),
     "a rescue labels new weights with the old version": (
-        "frameworks/driver/updates.py",
+        "frameworks/slime/driver/updates.py",
         "self._has_trained = True",
         "pass",
     ),
@@ -82,7 +82,7 @@ BUGS = {
         "node_partitioned",
     ),
     "a sender waits in its first broadcast until NCCL has connected": (
-        "frameworks/rank/engine_guard.py",
+        "frameworks/slime/rank/engine_guard.py",
         "if not self._may_create_communicator:",
         "if True:",
         "server_rejects",
@@ -118,19 +118,19 @@ BUGS = {
         "pass",
     ),
     "a retried update skips a cell that has a new server": (
-        "frameworks/driver/weight_update.py",
+        "frameworks/slime/driver/weight_update.py",
         "self._done.difference_update(changed)",
         "pass",
         "server_killed",
     ),
     "a failed update is retried over the old connection": (
-        "frameworks/driver/weight_update.py",
+        "frameworks/slime/driver/weight_update.py",
         "self._connections.update(dict.fromkeys(failed))",
         "pass",
         "server_pushes_fail",
     ),
     "a cell is not told that its server has died": (
-        "frameworks/driver/weight_update.py",
+        "frameworks/slime/driver/weight_update.py",
         "pool.on_outage = self._release_senders",
         "pass",
         "server_goes_silent",
@@ -142,7 +142,7 @@ BUGS = {
         "spare_lost",
     ),
     "the failures of servers are not recorded": (
-        "frameworks/driver/pool.py",
+        "frameworks/slime/driver/pool.py",
         '"failed" if slots == place else "stopped"',
         '"stopped"',
         "server_starts_fail",

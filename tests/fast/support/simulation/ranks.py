@@ -14,12 +14,12 @@ from simulation.links import Meeting
 from simulation.memory import Resident
 from simulation.storage import TRACKER, UNREADABLE_MODEL, InjectedError
 from trainer_hooks.cells.ranks.collectives import GroupError
-from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.batches.cell_data import CellData
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
-from trainer_hooks.frameworks.driver.updates import UpdatingCells
-from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
+from trainer_hooks.frameworks.driver.actor_start import RayWithThreads
 from trainer_hooks.frameworks.rank.state import StatefulRank
+from trainer_hooks.frameworks.slime.driver.updates import UpdatingCells
+from trainer_hooks.frameworks.slime.rank.engine_guard import EngineGuard, EngineProxy
 
 INITIAL_WEIGHTS = 1
 #: The longest micro-batch, in seconds.

@@ -17,7 +17,7 @@ from simulation.cluster import are_cut
 from simulation.defaults import launcher_defaults
 from simulation.kernel import Future
 from simulation.memory import check_gpu
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe, ServerState
+from trainer_hooks.frameworks.slime.servers.states import ALL_MEMORY, Probe, ServerState
 
 ROUTER = "router", 1
 #: slime tries each request this often, once per second.

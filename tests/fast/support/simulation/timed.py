@@ -22,9 +22,10 @@ from simulation.world import World
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.events import log
-from trainer_hooks.frameworks.driver import manager_watch, pool
-from trainer_hooks.frameworks.servers import service
-from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
+from trainer_hooks.frameworks.batches.stored_batch import STORED, StoredSamples
+from trainer_hooks.frameworks.driver import manager_watch
+from trainer_hooks.frameworks.slime.driver import pool
+from trainer_hooks.frameworks.slime.servers import service
 
 MICRO_BATCH_S = 30.0
 MICRO_BATCHES = 40

@@ -28,10 +28,10 @@ from simulation.storage import Storage
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.events import log
-from trainer_hooks.frameworks import timeouts
+from trainer_hooks.frameworks.batches.stored_batch import STORED, StoredSamples
 from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.servers.manager import SupervisingManager, with_mixin
-from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
+from trainer_hooks.frameworks.options import timeouts
+from trainer_hooks.frameworks.slime.servers.manager import SupervisingManager, with_mixin
 
 #: How long after the last fault the run must have trained a rollout at its full size, and the same if a node stays broken.
 RECOVERY_S = 2500.0

@@ -1,0 +1,79 @@
+"""Miles' rollout executor, which saves positions early and loads older ones. Its worker manager imports it by name."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import tempfile
+from argparse import Namespace
+from pathlib import Path
+
+from miles.ray.rollout.rollout_executor import RolloutExecutor, compute_rollout_checkpoint_dir
+
+from megatron_rollout.patches import Original
+from trainer_hooks.frameworks.checkpoints.directories import position_file
+from trainer_hooks.frameworks.miles.hooks import take_report
+from trainer_hooks.frameworks.miles.specs import change_specs
+from trainer_hooks.frameworks.miles.store import store
+from trainer_hooks.frameworks.miles.targets import MilesTargets
+from trainer_hooks.frameworks.seam.protocols import Batch
+from trainer_hooks.migrations.position_folders import FLAT_POSITIONS, copy_into_folder, flat_position
+
+
+def load_former_positions(args: Namespace) -> None:
+    """In the driver of a run without an event log, make Miles start our executor if its own could not resume."""
+    if args.load and (any(Path(args.load).glob(FLAT_POSITIONS)) or not args.rollout_global_dataset):
+        ours = {"worker_class": f"{__name__}.RolloutExecutorWithPositions"}
+        change_specs(MilesTargets.create_executor, lambda spec: spec.model_copy(update=ours), "Load an older position.")
+
+
+class RolloutExecutorWithPositions(RolloutExecutor):
+    """Has the methods that `checkpointer.py` calls after each generation."""
+
+    async def keep_batches_whole(self, options: Namespace) -> None:
+        """Make each `get` leave its batch for `store_batch`, because only the driver knows which cells are alive."""
+
+        @MilesTargets.split_batch.wrapper()
+        def keep_whole(original: Original, config: object, batch: Batch, whole_trainer: object) -> list[Batch]:
+            """Leave the division of a batch to our cells."""
+            self._store = functools.partial(store, options, config, batch, whole_trainer)
+            return []
+
+    async def store_batch(self) -> Batch:
+        """Store the samples of the last `get`, and return the driver's small batch."""
+        return await asyncio.to_thread(vars(self).pop("_store"))
+
+    async def take_report(self, rollout_id: int, is_evaluation: bool) -> tuple[dict[str, object], dict[str, float]]:
+        """Return what our log hooks have kept of a generation."""
+        return take_report(rollout_id, is_evaluation)
+
+    async def save_position(self, rollout_id: int) -> None:
+        """Write Miles' folder `rollout/N` for a rollout that has just been generated, without a copy of the debug log.
+
+        Miles' `save` forgets the batches up to that rollout. The script may still save an earlier rollout, whose folder
+        must then hold this batch, so a shallow copy of the executor does the work.
+        """
+        await self._save_copy(rollout_id, self.args.save)
+
+    async def load(
+        self, rollout_id: int, completed_rollout_ids: dict[str, int] | None = None, *, load: str | None
+    ) -> None:
+        """Load a position. For one of Miles v0.1.0, the new executor's empty state supplies the other parts."""
+        is_former = (
+            load is not None
+            and not compute_rollout_checkpoint_dir(load, rollout_id=rollout_id).is_dir()
+            and (flat_position(load, rollout_id).exists() or not self.args.rollout_global_dataset)
+        )
+        if load is None or not is_former:
+            return await RolloutExecutor.load(self, rollout_id, completed_rollout_ids, load=load)
+        with tempfile.TemporaryDirectory() as converted:
+            await self._save_copy(rollout_id, converted)
+            copy_into_folder(load, rollout_id, position_file(converted, rollout_id))
+            await RolloutExecutor.load(self, rollout_id, completed_rollout_ids, load=converted)
+
+    async def _save_copy(self, rollout_id: int, directory: str) -> None:
+        saver = copy.copy(self)
+        saver.args = self.args.model_copy(update={"save": directory, "save_debug_event_data": None})
+        saver._output_snapshotter = copy.copy(self._output_snapshotter)
+        await RolloutExecutor.save(saver, rollout_id)

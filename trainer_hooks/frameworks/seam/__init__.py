@@ -1,0 +1,1 @@
+"""What the shared code knows of a framework: its adapter, its table of functions, its options and its objects."""

@@ -1,0 +1,1 @@
+"""Code in slime's driver: it starts the trainer cells, and updates the weights of the supervised servers."""

@@ -1,0 +1,1 @@
+"""Code that runs in each of slime's train actors."""
