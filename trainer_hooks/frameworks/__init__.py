@@ -1,4 +1,4 @@
-"""The adapters for slime and Miles.
+"""The integration with slime and Miles.
 
-Each folder's docstring names the process that runs its code. The modules at this level are used by several processes.
+Each has a folder here. The other folders are shared, and reach the framework through `seam/`.
 """

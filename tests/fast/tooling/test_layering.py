@@ -37,9 +37,11 @@ LAYERS = {
         "compare doctor export report __main__",
     ],
 }
-#: The folders of `trainer_hooks.frameworks`, lowest first. The modules beside them come before all.
-FRAMEWORK_FOLDERS = "releases checkpoints options rollouts servers rank driver restart launcher "
-RELEASE_FOLDERS = "slime_0_4 miles_0_2 miles_0_1"
+#: The folders of `trainer_hooks.frameworks`, lowest first.
+SHARED_FOLDERS = (
+    "seam security metrics batches releases checkpoints options rollouts servers rank driver restart launcher "
+)
+FRAMEWORKS = "slime miles"
 LEVELS = {
     f"{package}.{name}": (order, level)
     for order, (package, layers) in enumerate(LAYERS.items())
@@ -82,8 +84,9 @@ def test_no_import_runs_upward(modules):
 
 
 def test_no_import_runs_upward_among_the_folders_of_the_framework_adapters(modules):
-    prefix, folders = "trainer_hooks.frameworks.", (FRAMEWORK_FOLDERS + RELEASE_FOLDERS).split()
+    prefix, folders = "trainer_hooks.frameworks.", (SHARED_FOLDERS + FRAMEWORKS).split()
     assert {path.parent.name for path in ROOT.glob("trainer_hooks/frameworks/*/__init__.py")} == set(folders)
+    assert [path.name for path in ROOT.glob("trainer_hooks/frameworks/*.py")] == ["__init__.py"]
 
     def position(path):
         folder = path.removeprefix(prefix).partition(".")[0]
@@ -113,9 +116,9 @@ def test_no_two_classes_of_the_framework_adapters_share_a_name(modules):
 
 @pytest.mark.parametrize(("own", "other"), [("miles", "slime"), ("slime", "miles")])
 def test_a_framework_imports_nothing_from_the_other(modules, own, other):
-    inside = f"trainer_hooks.{own}", f"trainer_hooks.frameworks.{own}_"
+    inside = f"trainer_hooks.{own}", f"trainer_hooks.frameworks.{own}."
     pairs = [(name, path) for name, tree in modules.items() if name.startswith(inside) for _, path in imports(tree)]
-    assert [pair for pair in pairs if pair[1].startswith(f"trainer_hooks.frameworks.{other}_")] == []
+    assert [pair for pair in pairs if pair[1].startswith(f"trainer_hooks.frameworks.{other}.")] == []
 
 
 def knowledge_of_a_framework(tree):
@@ -146,10 +149,10 @@ def test_knowledge_of_a_framework_is_detected():
     ]
 
 
-def test_only_the_folders_of_the_releases_know_a_framework(modules):
-    releases = tuple(f"trainer_hooks.frameworks.{folder}." for folder in RELEASE_FOLDERS.split())
+def test_only_the_folder_of_a_framework_knows_it(modules):
+    specific = tuple(f"trainer_hooks.frameworks.{folder}." for folder in FRAMEWORKS.split())
     shared = {
-        name for name in modules if name.startswith("trainer_hooks.frameworks.") and not name.startswith(releases)
+        name for name in modules if name.startswith("trainer_hooks.frameworks.") and not name.startswith(specific)
     }
     assert [(name, known) for name in sorted(shared) for known in knowledge_of_a_framework(modules[name])] == []
 

@@ -29,9 +29,8 @@ from ray import cloudpickle
 
 from megatron_rollout.runtime.ray_utils import forbid_automatic_start
 from tests.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.seam.adapter import installed_adapter
 
-CELLS_MODULE = type(installed_adapter(FRAMEWORK)).__module__.removesuffix("adapter") + "cells"
+CELLS_MODULE = "trainer_hooks.frameworks." + {"slime": "slime.driver.cells", "miles": "miles.cells"}[FRAMEWORK]
 # The fork server imports the framework's modules once for all actors.
 _PRELOAD = [
     "tests.chaos.testbed.no_gpu",

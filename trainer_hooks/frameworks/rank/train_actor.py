@@ -1,7 +1,7 @@
 """A trainer cell's rank that wraps the `MegatronTrainRayActor` of the framework.
 
 `cell_actor` mixes `FrameworkRank` into the framework's class. The patches in `hooks.py` and in the adapter's
-`actor.py` then extend the framework's gradient, metric and whitening reductions across cells.
+own rank then extend the framework's gradient, metric and whitening reductions across cells.
 """
 
 from __future__ import annotations

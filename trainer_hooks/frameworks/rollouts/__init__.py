@@ -1,1 +1,1 @@
-"""Code around the rollout function, in the rollout manager's process: running ahead, and checking and storing samples."""
+"""Code around the rollout function, in its process: timing, checking and storing samples."""

@@ -214,11 +214,11 @@ def use_adapter(chosen: Adapter) -> Adapter:
 
 def frameworks() -> list[str]:
     """Return the package of each supported framework."""
-    return sorted(path.parent.name.partition("_")[0] for path in Path(__file__).parent.glob("*/adapter.py"))
+    seam = Path(__file__).parent
+    return sorted(path.parent.name for path in seam.parent.glob("*/adapter.py") if path.parent != seam)
 
 
 def installed_adapter(framework: str) -> Adapter:
     """Return the adapter for a framework's installed tree, whichever release or fork that is. It imports none of it."""
-    (folder,) = Path(__file__).parent.glob(f"{framework}_*/adapter.py")
-    chosen: Adapter = importlib.import_module(f"{__package__}.{folder.parent.name}.adapter").ADAPTER
+    chosen: Adapter = importlib.import_module(f"..{framework}.adapter", __package__).ADAPTER
     return chosen

@@ -1,4 +1,1 @@
-"""Code that runs in the rollout manager's process, and supervises the rollout servers and routers.
-
-`process.py` and `port_claims.py` run in the framework's engine actors, each of which starts one server.
-"""
+"""What both frameworks need to run our servers: the command, its checks and ports, and the detection of a silent server."""
