@@ -128,6 +128,14 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule, mo
         assert problems(value) == []
 
 
+@pytest.mark.parametrize("works", [dict(optimizer_cpu_offload=True), dict(no_save_optim=True), dict(lora_rank=8)])
+def test_only_saves_that_would_fail_are_refused(works):
+    options = dict(save="saved", dist_ckpt_optim_fully_reshardable=True, use_precision_aware_optimizer=True)
+    use_adapter(SLIME)
+    assert len(rule_problems(Namespace(**options), rules.CELLS)) == 1
+    assert rule_problems(Namespace(**options | works), rules.CELLS) == []
+
+
 def test_settings_are_plain_values_that_copies_do_not_share():
     Settings(args := Namespace()).gpus_to_grow = 8
     Settings(other := copy(args)).resumes_run = True
