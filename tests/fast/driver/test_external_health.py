@@ -1,4 +1,4 @@
-"""When an external server counts as dead. tests/hosts/test_sglang_trainer.py has real servers."""
+"""When an external server counts as dead. tests/hosts/servers/test_sglang_trainer.py has real servers."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

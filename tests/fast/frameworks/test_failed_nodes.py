@@ -1,4 +1,7 @@
-"""Which nodes a restart avoids. `cells/test_restarts.py` has whole runs, and `tests/hosts/test_restarts.py` real Ray."""
+"""Which nodes a restart avoids.
+
+`cells/test_restarts.py` has whole runs, and `tests/hosts/whole_runs/test_restarts.py` real Ray.
+"""
 
 import random
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""When the check that SGLang generates gives a server up. tests/hosts/test_sglang_runs.py has real servers."""
+"""When the check that SGLang generates gives a server up. tests/hosts/servers/test_sglang_runs.py has real servers."""
 
 import threading
 from argparse import Namespace

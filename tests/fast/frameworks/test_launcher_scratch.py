@@ -1,4 +1,7 @@
-"""--scratch-dir, with a parser that derives options as the frameworks do. tests/hosts/test_scratch.py has the real ones."""
+"""--scratch-dir, with a parser that derives options as the frameworks do.
+
+tests/hosts/launcher/test_scratch.py has the real ones.
+"""
 
 import base64
 import copy

@@ -1,4 +1,7 @@
-"""What a run may do with code in the trainer that we have not read. tests/hosts/test_gates.py has the frameworks' own."""
+"""What a run may do with code in the trainer that we have not read.
+
+tests/hosts/launcher/test_gates.py has the frameworks' own.
+"""
 
 import copy
 import json

@@ -1,6 +1,6 @@
 """A server builds SGLang's prompt and distribution from a chat, while the servers of `Generation` keep NeMo RL's.
 
-tests/hosts/test_sglang_differences.py sends such chats to a real SGLang.
+tests/hosts/servers/test_sglang_differences.py sends such chats to a real SGLang.
 """
 
 import httpx

@@ -195,7 +195,7 @@ def _packed(rank, world, directory, mode):
 
 @pytest.mark.parametrize("mode", ["dequantize", "keep"])
 def test_packed_scales_give_the_same_weights_as_plain_ones(one_rank, tmp_path, mode):
-    """SGLang has packed the stored scales. tests/hosts/test_packed_scales.py checks that it still does so."""
+    """SGLang has packed the stored scales. tests/hosts/weight_updates/test_packed_scales.py checks that it still does so."""
     [(before, plain, packed)] = one_rank.run(_packed, tmp_path, mode)
     assert packed == plain != before
 

@@ -1,4 +1,4 @@
-"""`megatron-rollout report` on written trials. tests/hosts/test_trial.py has the real ones."""
+"""`megatron-rollout report` on written trials. tests/hosts/launcher/test_trial.py has the real ones."""
 
 import logging
 import os

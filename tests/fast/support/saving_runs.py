@@ -2,7 +2,7 @@
 
 The launcher's resume, the cell group's saves, the ranks' `save_model`, the early dataset position, the pruner, the last
 save and Megatron's deletion are real. `Trainer` is a fake of the framework's actor, and
-`tests/hosts/test_kept_checkpoints.py` compares it with the real one.
+`tests/hosts/checkpoints/test_kept_checkpoints.py` compares it with the real one.
 """
 
 import contextlib

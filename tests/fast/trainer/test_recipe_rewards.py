@@ -1,6 +1,6 @@
 """The rewards of the built-in trainer's recipes, for a model that answers and then ends its turn.
 
-`tests/hosts/slime_only/test_agent_recipe.py` does the same for the agent's recipe.
+`tests/hosts/rollouts/test_agent_recipe.py` does the same for the agent's recipe.
 """
 
 import re

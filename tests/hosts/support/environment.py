@@ -20,8 +20,8 @@ def _add_paths(*paths: Path) -> None:
 def use_testbed() -> None:
     """Find the tests, the plugin and its stand-ins for GPUs, and stay on this machine."""
     # Ray's workers import some tests by name, for the functions that they give to the framework.
-    tests = [HOSTS / name for name in ("", "support", "slime_only", "miles_0_2", "differential", "lora")]
-    _add_paths(*tests, HOSTS / "support/site", ROOT / "plugins", ROOT)
+    tests = sorted({path.parent for path in HOSTS.glob("*/test_*.py")})
+    _add_paths(HOSTS / "support", *tests, HOSTS / "support/site", ROOT / "plugins", ROOT)
     os.environ |= {
         "OMP_NUM_THREADS": "1",
         "HF_HUB_OFFLINE": "1",

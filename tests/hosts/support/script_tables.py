@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}
-#: slime's scripts, or their folders, whose rollout and reward functions `tests/hosts/test_examples.py` runs.
+#: slime's scripts, or their folders, whose rollout and reward functions `tests/hosts/rollouts/test_examples.py` runs.
 RUN = """coding_agent_rl/ fully_async/ geo3k_vlm_multi_turn/ multi_agent/ on_policy_distillation/run-qwen3-8B-opd.sh
     retool/retool_qwen3_4b_rl.sh search-r1/ strands_sglang/ tau-bench/"""
 #: The scripts that Miles itself rejects, each with the flag that is left out to check the rest.
@@ -121,8 +121,8 @@ def render(examples, framework, release, is_recorded=False):
         f"**{sum(bool(m.caches[number]) for m in serving)}** on {gpu}" for number, gpu in enumerate(GPUS)
     )
     ran = f"""\
-`tests/hosts/test_examples.py` also runs the rollout and reward functions of these examples on a CPU server, with a scripted
-model and stubs of external services: {", ".join(f"`{path}`" for path in RUN.split())}.
+`tests/hosts/rollouts/test_examples.py` also runs the rollout and reward functions of these examples on a CPU server,
+with a scripted model and stubs of external services: {", ".join(f"`{path}`" for path in RUN.split())}.
 Of `coding_agent_rl` and `verifiers`, only the clients of the server run."""
     skips = f"""**{sum(_skip_column(one) == "yes" for one in accepted)}** accept
 [`--skip-zero-advantages`](training_step.md#skip-those-samples-in-every-rollout),

@@ -1,7 +1,7 @@
 """The options of slime and Miles that name a path, by whether a run writes there. `scratch.py` applies these tables.
 
 SGLang's options are listed without `sglang_`, because some versions also have them under other prefixes.
-tests/hosts/test_scratch.py fails for a path option of a tested framework that is not here.
+tests/hosts/launcher/test_scratch.py fails for a path option of a tested framework that is not here.
 """
 
 from __future__ import annotations

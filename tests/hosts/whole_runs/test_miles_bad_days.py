@@ -10,7 +10,7 @@ import pytest
 import torch
 from framework_runs import LIMIT_S
 from gates import GATES, closed, kill_at
-from test_whole_runs import ROLLOUTS, SERVERS, TRAIN_ONLY, check_weights, endings
+from test_miles_runs import ROLLOUTS, SERVERS, TRAIN_ONLY, check_weights, endings
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS
 from trainer_hooks.audit import audit

@@ -60,7 +60,7 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
 @pytest.mark.only("slime-v0.4.0", "miles")
 @pytest.mark.timeout(1200)
 def test_script_table_is_up_to_date() -> None:
-    written = Path(__file__).parents[2] / f"docs/reference/scripts_{FRAMEWORK}.md"
+    written = Path(__file__).parents[3] / f"docs/reference/scripts_{FRAMEWORK}.md"
     assert written.read_text() == page(list(examples(ROOT))), "tests/hosts/support/scripts.py writes it anew"
 
 

@@ -23,7 +23,7 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 #: The server's options for layout and memory. The benchmark gets the same values.
 PLACE = ("tp_size", "pp_size", "attention_dp", "dp_size", "nnodes", "mem_fraction_static", "max_total_tokens")
 #: Where the KV cache is while the trainer has the GPU.

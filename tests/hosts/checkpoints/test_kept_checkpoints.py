@@ -28,7 +28,7 @@ def job(tmp_path_factory):
 
 @pytest.fixture
 def saving_runs(monkeypatch):
-    monkeypatch.setattr(sys, "path", [*sys.path, str(Path(__file__).parents[1] / "fast/support")])
+    monkeypatch.setattr(sys, "path", [*sys.path, str(Path(__file__).parents[2] / "fast/support")])
     import saving_runs
 
     return saving_runs

@@ -13,7 +13,7 @@ from megatron_rollout.model.quantization import dequantize, unpack_scales
 
 pytestmark = pytest.mark.only("slime")
 
-STORED = Path(__file__).parents[1] / "fast/model/packed_scales.safetensors"
+STORED = Path(__file__).parents[2] / "fast/model/packed_scales.safetensors"
 
 
 @pytest.fixture

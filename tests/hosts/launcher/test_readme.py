@@ -20,7 +20,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, tracked
 
-README = (Path(__file__).parents[2] / "README.md").read_text()
+README = (Path(__file__).parents[3] / "README.md").read_text()
 TRAIN, STOP, RESUME, VIEW, EXPORT = re.search(r"(?s)```bash\n(bash scripts/.*?)```", README)[1].splitlines()
 STOPPED = 130
 pytestmark = [

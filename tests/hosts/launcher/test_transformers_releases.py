@@ -14,7 +14,7 @@ from tests.chaos.testbed.train_host import outside
 
 pytestmark = pytest.mark.only("slime")
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 SUPPORT = ROOT / "tests/fast/support"
 
 

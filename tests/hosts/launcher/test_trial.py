@@ -26,7 +26,7 @@ from trainer_hooks.report.run_report import rollout_rows, run_page
 from trainer_hooks.report.trial_report import page
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SHARE
 
-PAGE = (Path(__file__).parents[2] / "docs/trial.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/trial.md").read_text()
 LAUNCH_SLIME, _, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)
 ONE_CELL = STEPS.pop(4)  # It replaces the last command of step 4.
 pytestmark = [pytest.mark.only("slime"), pytest.mark.slow, pytest.mark.timeout(4 * LIMIT_S)]

@@ -303,7 +303,7 @@ def test_a_source_that_cannot_rewind_gets_back_the_groups_that_still_fit(start, 
 
 def unpack(mode, directory):
     """Put the files that 5eb94af saved after rollout 1 into `directory`, and return their open groups by group index."""
-    with tarfile.open(Path(__file__).with_name("stored") / "5eb94af-slime.tar.xz") as tar:
+    with tarfile.open(Path(__file__).parents[1] / "stored" / "5eb94af-slime.tar.xz") as tar:
         tar.extractall(directory, filter="data")
     state = pickle.loads((directory / mode / "rollout/open_samples_1.pickle").read_bytes())
     assert state["format"] == 1
@@ -334,7 +334,7 @@ def test_the_samples_that_5eb94af_saved_are_drawn_again_after_a_change(start, tm
 
 def unpack_format_2(release, mode, directory):
     """Put the files that a release saved into `directory`. Return their rollout and the saved `vars` of `OpenRollouts`."""
-    with tarfile.open(Path(__file__).with_name("stored") / f"{release}-slime.tar.xz") as tar:
+    with tarfile.open(Path(__file__).parents[1] / "stored" / f"{release}-slime.tar.xz") as tar:
         tar.extractall(directory, filter="data")
     (path,) = (directory / mode).glob("rollout/open_samples_*.pickle")
     stream, arrays = pickle.loads(path.read_bytes())["samples"]

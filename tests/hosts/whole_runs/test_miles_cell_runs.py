@@ -6,7 +6,7 @@ import httpx
 import pytest
 from experiment import COLOCATED, QUICK, SYNTHETIC
 from framework_runs import LIMIT_S
-from test_whole_runs import (
+from test_miles_runs import (
     ROLLOUTS,
     SERVERS,
     STOPPED,

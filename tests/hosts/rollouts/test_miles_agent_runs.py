@@ -8,7 +8,7 @@ import torch
 from experiment import QUICK
 from framework_runs import LIMIT_S, PYTHON, running
 from server_deaths import kill_a_server, pause_for_the_death
-from test_agents import TEMPLATE, TOOL
+from test_miles_agents import TEMPLATE, TOOL
 from token_checks import check_servers_refuse_strangers, finish_without_a_leak
 from tokenizers import Tokenizer, decoders
 from tokenizers.pre_tokenizers import ByteLevel, Sequence

@@ -19,7 +19,7 @@ from framework_runs import PYTHON
 
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
-sys.path.append(str(Path(__file__).parents[1] / "fast/support"))
+sys.path.append(str(Path(__file__).parents[2] / "fast/support"))
 import stand_in_server  # noqa: E402
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(900)]

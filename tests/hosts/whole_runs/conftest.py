@@ -1,4 +1,4 @@
-"""The Ray node of a module's whole runs, and the undisturbed runs with which all modules compare theirs."""
+"""The Ray node of a module's runs of Miles, and the undisturbed runs with which all modules compare theirs."""
 
 import pytest
 from experiment import SYNTHETIC, Experiment
