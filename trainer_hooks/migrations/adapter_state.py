@@ -44,7 +44,9 @@ def join_shards(files: Sequence[Path], position: Position) -> AdapterState:
     """Join the shards of the data-parallel ranks that held the part at `position`. Raise ValueError if they do not fit."""
     size = len(files) // position.stage[1]
     stage = files[position.stage[0] * size :][:size]
-    tensors, steps, backups = {}, {0}, dict[str, dict[str, Tensor]]()
+    tensors: dict[str, tuple[Tensor, Tensor, Tensor]] = {}
+    backups: dict[str, dict[str, Tensor]] = {}
+    steps = {0}
     for of_experts, place in {False: position.dense, True: position.experts}.items():
         if place is None:
             continue

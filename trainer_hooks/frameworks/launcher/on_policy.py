@@ -54,7 +54,7 @@ def _has_one_step(args: Namespace) -> bool:
     options = view(args)
     samples = options.rollout_batch_size * options.n_samples_per_prompt
     if options.use_dynamic_global_batch_size:
-        return options.num_steps_per_rollout in (None, 1)
+        return options.num_steps_per_rollout in (None, 1) and options["dynamic_global_batch_steps"] == 1
     return bool(options.global_batch_size >= samples)
 
 

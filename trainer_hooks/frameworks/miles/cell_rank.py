@@ -93,9 +93,10 @@ class _ConfiguredRank(RestoringRank):
     """Gets the cell's flat options from `FrameworkRank`, and gives Miles its frozen configuration."""
 
     def init(self, args: Namespace, role: str, **options: Any) -> Any:
-        config, is_actor = self.args, role == "actor"
-        for fields in (vars(config), vars(config.backend)):
-            fields.update({name: vars(args)[name] for name in _CELL_OPTIONS if name in fields})
+        config: Any = self.args
+        is_actor = role == "actor"
+        for frozen in (config, config.backend):
+            frozen.__dict__.update({name: vars(args)[name] for name in _CELL_OPTIONS if name in vars(frozen)})
         return super().init(
             config,
             role,
@@ -107,7 +108,7 @@ class _ConfiguredRank(RestoringRank):
         )
 
 
-class CellActor(MilesSaves, AdapterCell, _ConfiguredRank):
+class CellActor(MilesSaves, AdapterCell, _ConfiguredRank):  # type: ignore[misc]
     """The train actor of a trainer cell."""
 
     skipped_result: tuple[object, ...] = ({}, float("nan"), TrainStepOutcome.NORMAL)

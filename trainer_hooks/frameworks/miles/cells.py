@@ -226,10 +226,10 @@ class CellsHandle(SavingHandle[MilesCells]):
         return output
 
     def _raise_unless_repeatable(self, failed: Sequence[Cell], error: Exception) -> None:
-        """A rank's own error leaves its peers blocked, so each further attempt would cost another cell."""
+        """Only a death explains a failure. After an error or a hang, each further attempt would cost another cell."""
         args, ready = self.role.args, len(servers.ready)
         checks["servers"](error)
-        have_died = all(cell.cause and cell.cause.kind is not DeathKind.EXCEPTION for cell in failed)
+        have_died = all(cell.cause and cell.cause.kind not in (DeathKind.EXCEPTION, DeathKind.HANG) for cell in failed)
         # SGLang may hang in an abandoned update, which only Miles' replacement of servers would end.
         can_repeat = wants_megatron(args) or "weight_update" in (args.ft_components or ())
         if not (can_repeat and (have_died or len(servers.ready) < ready)):

@@ -7,6 +7,7 @@ import copy
 import functools
 import tempfile
 from argparse import Namespace
+from collections.abc import Callable
 from pathlib import Path
 
 from miles.ray.rollout.rollout_executor import RolloutExecutor, compute_rollout_checkpoint_dir
@@ -31,18 +32,21 @@ def load_former_positions(args: Namespace) -> None:
 class RolloutExecutorWithPositions(RolloutExecutor):
     """Has the methods that `checkpointer.py` calls after each generation."""
 
+    #: The call that stores the last batch, until it has been made.
+    _unstored: list[Callable[[], Batch]]
+
     async def keep_batches_whole(self, options: Namespace) -> None:
         """Make each `get` leave its batch for `store_batch`, because only the driver knows which cells are alive."""
 
         @MilesTargets.split_batch.wrapper()
         def keep_whole(original: Original, config: object, batch: Batch, whole_trainer: object) -> list[Batch]:
             """Leave the division of a batch to our cells."""
-            self._store = functools.partial(store, options, config, batch, whole_trainer)
+            self._unstored = [functools.partial(store, options, config, batch, whole_trainer)]
             return []
 
     async def store_batch(self) -> Batch:
         """Store the samples of the last `get`, and return the driver's small batch."""
-        return await asyncio.to_thread(vars(self).pop("_store"))
+        return await asyncio.to_thread(self._unstored.pop())
 
     async def take_report(self, rollout_id: int, is_evaluation: bool) -> tuple[dict[str, object], dict[str, float]]:
         """Return what our log hooks have kept of a generation."""

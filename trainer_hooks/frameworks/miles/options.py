@@ -47,12 +47,6 @@ def read_with[T](
         given = copy.copy(args)
         if wants_megatron(args) and args.deterministic:  # Miles sends seeds only with SGLang's flag.
             args.sglang_enable_deterministic_inference = True
-        # Translate Miles' --true-on-policy-mode, which would round the logprobs to bfloat16, into our option. It is
-        # kept where our rule gives a better error than Miles would.
-        miles_mode = view(args).true_on_policy_mode
-        if wants_megatron(args) and miles_mode and not args.recompute_logprobs_via_prefill:
-            args.true_on_policy = True
-            args.true_on_policy_mode = False
         prepare(args)
         first_check(args)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, ON_POLICY, ROLLOUTS, Rule, rules_for
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
@@ -113,6 +114,11 @@ RULES: dict[str, list[Rule]] = {
     ],
     ON_POLICY: [
         *rules_for("--lora-rank --multi-lora", "LoRA is not covered; train all weights"),
+        Rule(
+            "--spec",
+            "Miles' Gated DeltaNet layers, as in Qwen3.5 and Qwen3-Next, are not covered; use slime",
+            when=lambda args: read_architecture(args.hf_checkpoint).delta,
+        ),
         Rule("--true-on-policy-contract", "it selects SGLang's kernels; leave it out"),
     ],
 }

@@ -32,7 +32,7 @@ _CLASSES = {
 }
 #: The further classes within the frameworks' own Gated DeltaNet layers.
 _DELTA_CLASSES = {
-    **dict.fromkeys(("slime_plugins", "miles_plugins"), "Attention Qwen3_5GatedDeltaNet Qwen3NextGatedDeltaNet"),
+    "slime_plugins": "Attention Qwen3_5GatedDeltaNet Qwen3NextGatedDeltaNet",
     "fla": "ShortConvolution FusedRMSNormGated",
     "transformers": "Qwen3NextRMSNorm SiLUActivation",
     "torch": "Linear SiLU",
