@@ -44,7 +44,6 @@ ASKS = {
     + DRAFTS,
     "--use-rollout-routing-replay": "return_routed_experts",
     "--use-rollout-indexer-replay": "return_indexer_topk",
-    "--true-on-policy-mode": "true_on_policy",
 }
 
 
