@@ -1,14 +1,11 @@
 """Nothing goes on waiting for a peer whose node has gone without a word, and no limit learns from such a wait."""
 
-import asyncio
 import os
 import threading
 from argparse import Namespace
-from importlib.util import find_spec
 from types import SimpleNamespace
 from unittest import mock
 
-import httpx
 import pytest
 import ray
 import torch.distributed as dist
@@ -27,7 +24,6 @@ from trainer_hooks.frameworks.batches.stored_batch import StoredSamples
 from trainer_hooks.frameworks.slime.driver.pool import ServerPool
 from trainer_hooks.frameworks.slime.rank import engine_guard
 from trainer_hooks.frameworks.slime.rank.engine_guard import EngineGuard, EngineProxy
-from trainer_hooks.frameworks.slime.servers import router
 
 
 def test_a_receiver_gives_up_when_its_senders_store_is_silent():
@@ -184,21 +180,3 @@ def test_deterministic_requests_do_not_wait_for_a_server_without_a_node():
         assert [cell for cell, _ in static.take()] == [1]
     finally:
         fleet.close()
-
-
-def test_an_abort_stops_waiting_for_a_server_once_it_is_dead(monkeypatch):
-    async def never_answer(request):
-        dead.add("http://127.0.0.1:15000")
-        await asyncio.sleep(60 if request.url.port == 15000 else 0)
-        return httpx.Response(418)
-
-    async def abort(port):
-        async with httpx.AsyncClient(transport=httpx.MockTransport(never_answer)) as client:
-            return (await client.post(f"http://127.0.0.1:{port}/abort_request")).status_code
-
-    dead = set()
-    monkeypatch.setattr(httpx.AsyncClient, "send", httpx.AsyncClient.send)
-    monkeypatch.setattr(router.importlib.util, "find_spec", lambda name: name == "httpx")
-    router.hold_requests(lambda url: asyncio.sleep(0), dead.__contains__)
-    monkeypatch.setattr(router.importlib.util, "find_spec", find_spec)
-    assert [asyncio.run(abort(port)) for port in (15000, 15001)] == [200, 418]

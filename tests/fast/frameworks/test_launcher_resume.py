@@ -145,9 +145,9 @@ def test_a_critic_does_not_resume_from_the_actors_checkpoint(args, critic):
 
 
 def test_a_reduced_run_grows_only_after_both_roles_have_saved_synchronously(args):
-    args.num_critic_only_steps, args.num_rollout = 0, 6
+    args.use_critic, args.num_critic_only_steps, args.num_rollout = True, 0, 6
     run = host_run.Run(args.output_dir, 1, False, ())
-    run.groups = dict.fromkeys(("actor", "critic"), SimpleNamespace(exclude_unreachable=lambda: False))
+    run.roles = dict.fromkeys(("actor", "critic"), SimpleNamespace(exclude_unreachable=lambda: False))
     run._growth = SimpleNamespace(granted=lambda: bool(synchronous))
     synchronous = []
     with run.log, pytest.raises(host_run.MoreGpus, match="after rollout 3"):

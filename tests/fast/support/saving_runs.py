@@ -176,6 +176,7 @@ class _Cells(cell_group.FrameworkCells):
         cell_group.live_groups[role] = self
 
     async_train = UpdatingCells.async_train
+    take_gpus_from_servers = UpdatingCells.take_gpus_from_servers
 
     def train_rollout(self, rollout, prompts, _):
         run = self.run
