@@ -49,14 +49,12 @@ class Stack:
         variables: The environment variables of all processes.
         paths: The directories that the hosts must see, besides the parent of the run's output directory.
         has_gpus: Whether Ray places the ranks by simulated GPUs. Otherwise each needs one CPU.
-        restarts_in_update: Whether the run restarts from a checkpoint when a weight update fails.
     """
 
     python: str
     variables: Mapping[str, str]
     paths: Sequence[Path] = ()
     has_gpus: bool = True
-    restarts_in_update: bool = False
 
 
 @dataclass(frozen=True)
@@ -178,10 +176,10 @@ class NetworkRun:
         """
         hosts = [host for host in self._hosts if self._holds.has_reached(host.name, "generate")]
         with_a_cell = self._cell_hosts()[-1:] if self._layout.colocated or max(self._layout.ranks) > 1 else []
-        return self._silent_at("refit", with_a_cell or hosts, may_restart=self._stack.restarts_in_update)
+        return self._silent_at("refit", with_a_cell or hosts)
 
     def silent_sender(self) -> float:
-        return self._silent_at("refit", self._cell_hosts()[-1:], may_restart=self._stack.restarts_in_update)
+        return self._silent_at("refit", self._cell_hosts()[-1:])
 
     def silent_in_heal(self) -> float:
         """Make a trainer cell's host unreachable for a second time, while the cell's replacement is being healed."""
@@ -259,18 +257,12 @@ class NetworkRun:
 
     # Helpers of the scenarios
 
-    def _silent_at(self, point: str, hosts: Sequence[Host], *, may_restart: bool = False) -> float:
+    def _silent_at(self, point: str, hosts: Sequence[Host]) -> float:
         self._begin()
         host = self._hold(point, hosts)
         began = self._lose(host)
         self._holds.release()
-        if may_restart:  # Bring the host back, because a restart on fewer hosts is a different scenario.
-            time.sleep(_NOTICED_S)
-            self._reboot([host])
         self._until(self._gate.exists, "the next rollout")
-        if may_restart:
-            self._expect("the lost rollouts", [event["lost_rollouts"] for event in self._new("restored")], [[]])
-            return time.monotonic() - began
         workers = self._layout.ranks[self._hosts.index(host)] * (2 if self._layout.colocated else 1)
         return self._survived(began, deaths=workers)
 

@@ -1,10 +1,9 @@
-"""Break the network under slime, Miles with the real SGLang, and the built-in trainer, and time each recovery.
+"""Break the network under slime and the built-in trainer, and time each recovery.
 
     python tests/release/bench_network.py --only 'silent-in-update/*' 'proxy/*'
 
 The runs are on hosts with their own addresses, which need root and nftables. They have the default limits, and take
-about six minutes each. A trial passes as in `python -m tests.chaos --network`. Miles trains on its
-own samples, so its servers' logprobs are compared with the trainer's, and not its weights with a baseline.
+about six minutes each. A trial passes as in `python -m tests.chaos --network`.
 
 Only the trials that pass are added to --output, whose other trials stay. The exit status is 0 if all of this call pass
 and the file's figures are within their bounds.
@@ -14,30 +13,26 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import signal
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from fnmatch import fnmatch
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 from benchmarks.result_file import commit, machine, update_json
 from tests.chaos import network
-from tests.chaos.network_faults import Stack, network_run, with_forks
+from tests.chaos.network_faults import Stack, network_run
 from tests.chaos.slime import Slime, SlimeChaos
 from tests.chaos.testbed.hosts import NoTestNetwork, check_machine
 from tests.chaos.trials import Chaos, SessionFailed, Trial
 
 BOUNDS = {"silent_host_s": 120.0, "cut_pair_s": 600.0}
-_SUPPORT = network.ROOT / "tests/hosts/support"
-_IN_MILES = "silent-in-generation/miles-sglang/network", "silent-in-update/miles-sglang/network"
 _PROXY = "proxy/colocated/network"
 #: A port of the second host on which nothing listens.
 _CLOSED_PORT = "http://10.209.0.2:9"
@@ -66,44 +61,6 @@ def proxy_run(chaos: SlimeChaos, stack: Stack, output: Path) -> Outcomes:
     return {_PROXY: ("", None)}
 
 
-@contextmanager
-def miles_stack(python: str, root: Path) -> Iterator[tuple[Stack, list[str]]]:
-    """Yield Miles with the stand-ins of `tests/hosts`, and its options for SGLang on a CPU."""
-    paths = os.pathsep.join(map(str, (_SUPPORT, _SUPPORT / "site", network.ROOT / "plugins", network.ROOT)))
-    ask = "import json, sglang_on_cpu as c, sglang_servers as s\n"
-    ask += "print(json.dumps([c.FORKS, c.variables(), s.MODULES, s.OPTIONS]))"
-    answer = subprocess.check_output([python, "-c", ask], env=os.environ | {"PYTHONPATH": paths}, text=True)
-    name, variables, modules, options = json.loads(answer.splitlines()[-1])
-    libraries = ["tests.chaos.testbed.job", "ray", "wandb", "megatron.core", "megatron.training"]
-    # Miles' SGLang cannot begin an update twice.
-    stack = Stack(python, {"PYTHONPATH": paths}, [network.ROOT, root], restarts_in_update=True)
-    with (
-        with_forks(stack, {python: modules}, variables, name) as stack,
-        with_forks(stack, {python: [*libraries, "sglang.srt.layers.quantization.fp8_utils"]}) as stack,
-    ):
-        yield stack, options
-
-
-def miles_run(python: str, root: Path, names: Sequence[str], output: Path) -> Outcomes:
-    import torch
-
-    seconds: dict[str, float | None] = {name.partition("/")[0]: None for name in names}
-    program = ["framework", str(output / "job"), str(root / "train.py"), "sglang"]
-    program += network.framework_options(network.MIXED, output, always_saves=True)
-    program += ["--save-debug-train-data", str(output / "trained/{rollout_id}.pt")]
-    problem = ""
-    try:
-        with miles_stack(python, root) as (stack, options):
-            network.run_scenarios(stack, network.MIXED, [*program, *options], output, seconds)
-    except SessionFailed as error:
-        problem = str(error)
-    for path in () if problem else (output / "trained").iterdir():
-        data = torch.load(path, weights_only=False)["rollout_data"]
-        if (gap := (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().max()) > 1e-5:
-            problem = f"in {path.name}, a server's logprob differs from the trainer's by {gap:.1e}"
-    return {name: (problem, seconds[name.partition("/")[0]]) for name in names}
-
-
 def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> list[Run]:
     """Return the requested runs in the order of --only."""
 
@@ -123,11 +80,6 @@ def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> li
         return lambda output: work(*prepared(in_slime), *more, output)
 
     runs = {_PROXY: run_in(True, proxy_run)} if is_wanted(_PROXY) else {}
-    if names := list(filter(is_wanted, _IN_MILES)):
-        if not (options.miles_root and options.miles_python):
-            raise SystemExit("error: the trials of Miles need --miles-root and --miles-python")
-        python, root = os.path.abspath(options.miles_python), Path(options.miles_root).resolve()
-        runs[names[0]] = partial(miles_run, python, root, names)
     for in_slime in (True, False):
         wanted = [trial for trial in network.network_trials(in_slime) if is_wanted(trial.name)]
         for _, trials in network.network_sessions(wanted):
@@ -153,10 +105,6 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="Run the trials with such names")
     parser.add_argument("--host-root", help="slime's checkout (default: $SLIME_ROOT)")
     parser.add_argument("--host-python", help="slime's interpreter (default: $SLIME_PYTHON)")
-    parser.add_argument(
-        "--miles-root", default=os.environ.get("MILES_ROOT"), help="Miles' checkout (default: $MILES_ROOT)"
-    )
-    parser.add_argument("--miles-python", default=os.environ.get("MILES_PYTHON"))
     parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="Keep the runs' output here")
     parser.add_argument("--output", type=Path, default=network.ROOT / "benchmarks/results/network-cpu.json")
     options = parser.parse_args()

@@ -49,7 +49,7 @@ COVERS = {
     "real-text": "Speed and the samples' distribution on real text, beside SGLang",
     "stock-steps": "A stock step of slime with `--run-dir`, beside slime alone",
     "slime-image-stopped": "slime's image: the stop, last save and resume of a colocated run with `--run-dir`",
-    "miles-image": "Miles' image: stops, last saves and resumes with `--run-dir`, against Miles alone",
+    "miles-image": "Miles' image: our cells with a kill, and stops and resumes with `--run-dir`, against Miles alone",
     "slime-image-score-centering": "slime's image: low-memory logprobs with score centering, against slime alone",
     "slime-image-draft-model": "slime's image: SGLang's separate draft model keeps its weights through two updates",
     "draft-steps": "A stock step of slime with `--run-dir` and a DSpark draft model, beside slime alone",

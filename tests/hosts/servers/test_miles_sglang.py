@@ -14,14 +14,15 @@ SCRIPT = f"""{" ".join(sglang_servers.OPTIONS)} --rollout-num-gpus 2 --custom-rm
     {QUICK}"""
 
 
-def test_a_killed_server_is_replaced_within_the_launch_and_gets_the_weights(tmp_path, monkeypatch):
+def test_a_killed_cell_and_a_killed_server_are_replaced_within_the_launch(tmp_path, monkeypatch):
+    """The cell is the one that broadcasts the weights, so the other one must take the servers over."""
     job = make_job(tmp_path / "job")
     for name, value in (forks().variables | sglang_servers.job_variables()).items():
         monkeypatch.setenv(name, value)
-    with local_nodes(gpus=3) as nodes:
-        run = Experiment(job, tmp_path, nodes.environment, SCRIPT)
-        with run.launched("", STOPPED):
-            run.until(lambda: run.events("committed"))
+    with local_nodes(gpus=4) as nodes:
+        run = Experiment(job, tmp_path, nodes.environment, SCRIPT, gpus=2)
+        with run.launched("--num-trainer-cells 2 --inject-fault before_vote:SIGKILL:trainer:0@1", STOPPED):
+            run.until(lambda: any(event["trainer_cell"] == 1 and event["ok"] for event in run.events("refit")))
             next(process for process in job_processes() if process.cmdline()[2:3] == ["sglang.launch_server"]).kill()
             run.until_replaced(updates=3)
             run.stop()

@@ -101,8 +101,12 @@ class Experiment:
 
     def until_replaced(self, updates):
         """Wait until one server has been replaced, and its replacement has got so many weight updates."""
-        self.until(lambda: self.events("cell_restarted"))
-        (restart,) = self.events("cell_restarted")
+
+        def restarts():
+            return [event for event in self.events("cell_restarted") if event["side"] == "rollout"]
+
+        self.until(restarts)
+        (restart,) = restarts()
 
         def count():
             later = (event for event in self.events("refit") if event.seq > restart.seq)
