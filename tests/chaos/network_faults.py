@@ -21,8 +21,6 @@ ON_HOST = "tests.chaos.testbed.on_host"
 #: The pauses in seconds before each of the rollouts within which a run must have all its cells and servers back.
 _RETURN_S = (20.0, 20.0, 40.0, 80.0)
 _SHORT_CUT_S = 20.0
-#: After this many seconds, Ray has declared an unreachable node dead.
-_NOTICED_S = 70.0
 _WAIT_S = 660.0
 _GONE_S = 60.0
 _RAY_ATTEMPTS = 3

@@ -1,8 +1,8 @@
 """Count the differences between runs in trainer cells and runs of the framework alone, over seeded draws of its options.
 
-    python tests/release/bench_differential.py --slime ENV/bin/python --miles ENV/bin/python
+    python tests/release/bench_differential.py --slime ENV/bin/python
 
-The environments come from tests/hosts/make_env.sh, and the trials are in tests/hosts/differential. The result file grows
+The environment comes from tests/hosts/make_env.sh, and the trials are in tests/hosts/differential. The result file grows
 with each call, which continues with the seeds that it lacks.
 """
 
@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks import RESULTS, ROOT
 from benchmarks.result_file import commit, machine
 
-TRIALS = {"slime": 60, "miles": 30}
+TRIALS = {"slime": 60}
 #: Lower seeds were used to find faults and to choose the tolerances.
 FIRST_SEED = 1000
 
