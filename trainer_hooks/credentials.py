@@ -6,7 +6,8 @@ import copy
 import dataclasses
 import re
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
 HIDDEN = "(hidden)"
@@ -32,6 +33,14 @@ _IN_TEXT = re.compile(rf"({_NAME} \.* )(?!{_UNSET})\S.*|({_ASSIGNMENT}|{_FLAG})(
 def without_credentials(options: Mapping[Any, Any]) -> dict[Any, Any]:
     """Return a copy with `HIDDEN` in place of each credential, also within a dictionary such as --train-env-vars."""
     return {name: HIDDEN if value and _OPTION.search(str(name)) else cleaned(value) for name, value in options.items()}
+
+
+def cleaned_command(words: Sequence[str]) -> list[str]:
+    """Return the words of a command line without credentials."""
+    return [
+        HIDDEN if flag[:2] == "--" != word[:2] and _OPTION.search(flag[2:].replace("-", "_")) else cleaned(word)
+        for flag, word in pairwise(["", *words])
+    ]
 
 
 def cleaned(value: Any) -> Any:

@@ -1,1 +1,1 @@
-"""The rules for resuming a run that the built-in trainer, slime and Miles share."""
+"""The rules for resuming a run, and the records of its launches, which the built-in trainer, slime and Miles share."""

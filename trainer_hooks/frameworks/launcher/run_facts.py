@@ -5,24 +5,20 @@ The report is meant to be published, so nothing here may hold a path, a host nam
 
 from __future__ import annotations
 
-import contextlib
-import importlib.metadata
 import json
 import os
-import platform
 import subprocess
 import sys
 from argparse import Namespace
 from pathlib import Path
 
-from megatron_rollout import __version__
 from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.runs.launch_record import installed_versions
 
 FACTS_FILE = "run_facts.json"
 #: The layout has this key only if the run is meant to have no logprob mismatch at all.
 TRUE_ON_POLICY = "true on-policy"
-_PACKAGES = ("torch", "megatron-core", "transformer-engine", "sglang", "ray")
 _MODEL_KEYS = ("model_type", "num_hidden_layers", "hidden_size", "num_experts", "n_routed_experts", "num_local_experts")
 
 
@@ -46,10 +42,7 @@ def write_run_facts(args: Namespace, framework_version: str) -> None:
         return
     path = Path(directory, FACTS_FILE)
     with optional_file(path):
-        versions = [f"megatron-rollout {__version__}", framework_version, f"Python {platform.python_version()}"]
-        for package in _PACKAGES:
-            with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-                versions.append(f"{package} {importlib.metadata.version(package)}")
+        versions = installed_versions(framework_version)
         facts = {"versions": versions, "gpus": gpus_here(), "model": _model(args), "layout": _layout(args)}
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(facts, indent=1) + "\n")
