@@ -28,8 +28,8 @@ LAYERS = {
     "trainer_hooks": [
         "credentials migrations",
         "events samples",
-        "runs",
         "failures arguments",
+        "runs",
         "cells stop",
         "audit view run_base",
         "trainer frameworks",
