@@ -16,6 +16,7 @@ COMMANDS = {
     "miles": ("trainer_hooks.miles", "run a Miles training script with the plugin"),
     "train": ("trainer_hooks.trainer", "run the built-in trainer"),
     "serve": ("megatron_rollout.serve", "start a rollout server"),
+    "status": ("trainer_hooks.report.status", "print the state and the progress of runs"),
     "stop": ("trainer_hooks.stop", "save what a run has trained, and end it"),
     "export": ("trainer_hooks.export", "write a run's checkpoint as a Hugging Face model"),
     "view": ("trainer_hooks.view", "open the dashboard of a run"),

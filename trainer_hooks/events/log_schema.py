@@ -39,9 +39,10 @@ KINDS: dict[str, Kind] = {
         "server i, and they die together. generates: whether samples come from servers of this run "
         "(default true). model: its name, for display. save: the built-in trainer's --save, relative to this log. "
         "votes: false if the framework itself takes the steps. A rollout is then logged as one step, without shards, "
-        "votes and quorums.",
+        "votes and quorums. num_rollout: how many rollouts the built-in trainer plans.",
         {"run": str, "trainer_cells": int, "rollout_cells": int},
-        dict.fromkeys(("resumed", "checksums", "colocated", "generates", "votes"), bool) | {"model": str, "save": str},
+        dict.fromkeys(("resumed", "checksums", "colocated", "generates", "votes"), bool)
+        | {"model": str, "save": str, "num_rollout": int},
         durable=True,
     ),
     "generated": Kind("A server finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),
@@ -179,9 +180,10 @@ KINDS: dict[str, Kind] = {
         "gives its own checkpoints. load_options: those that the user has given for this role. save: the "
         "directory of its checkpoints. positions: that of the dataset positions. exports: its --save-hf. "
         "retains: in release 1898d3d, its [--save-retain-interval, --save-interval]. options: a digest of the "
-        "launcher's command line.",
+        "launcher's command line. num_rollout: how many rollouts the run plans.",
         {"role": str, "rollout_id": (int, None), "identity": (str, None), "saves_as": str},
-        {"load_options": dict, "save": str, "positions": str, "exports": str, "retains": list, "options": str},
+        dict.fromkeys(("save", "positions", "exports", "options"), str)
+        | {"load_options": dict, "retains": list, "num_rollout": int},
         durable=True,
     ),
     "checkpoint_began": Kind(

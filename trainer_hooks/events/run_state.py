@@ -1,4 +1,4 @@
-"""Derive a run's one state, which the dashboard and `report` both show, from its events and its heartbeat."""
+"""Derive a run's one state, which the dashboard, `report` and `status` show, from its events and its heartbeat."""
 
 from __future__ import annotations
 
@@ -56,14 +56,22 @@ class State:
 
 
 class RunState:
-    """Follows a run's events, which it must see in order."""
+    """Follows a run's events, which it must see in order.
+
+    Attributes:
+        rollouts: As in `State`.
+        planned: How many rollouts the latest launch was to reach. Releases up to 0.8.0 logged that only at the end.
+    """
 
     def __init__(self) -> None:
+        self.rollouts = 0
+        self.planned: int | None = None
+        #: The mean rewards of slime's or Miles' evaluations, by the number of rollouts before them.
+        self._scores: dict[int, dict[str, float]] = {}
         self._end: Event | None = None
         self._launched = self._last = self._longest_pause = 0.0
         self._working_since: float | None = None
         self._generations: dict[tuple[int, bool], float] = {}
-        self._rollouts = 0
         #: By rollout: how many samples each role must train, and how many it has trained.
         self._due: dict[int, Counter[str]] = defaultdict(Counter)
         self._trained: dict[int, Counter[str]] = defaultdict(Counter)
@@ -82,12 +90,16 @@ class RunState:
         elif kind in _WORK:
             self._working_since = event.time
         self._last = event.time
-        if kind in ("run_finished", "launch_ended"):
-            self._end = event
+        if kind in ("run_started", "loaded"):
+            self.planned = event.get("num_rollout", self.planned)
+        elif kind in ("run_finished", "launch_ended"):
+            self._end, self.planned = event, event.get("rollouts", self.planned)
         elif kind == "generation_began":
             self._generations[event["rollout_id"], event["evaluation"]] = event.time
         elif kind == "generation_ended":
             self._generations.pop((event["rollout_id"], event["evaluation"]), None)
+            if "scores" in event.fields:
+                self._scores[self.rollouts] = event["scores"]
         elif kind == "accepted":
             for role in event["roles"]:
                 self._due[event["rollout_id"]][role] += len(event["samples"])
@@ -95,13 +107,18 @@ class RunState:
             trained = self._trained[event["rollout_id"]]
             trained[event["role"]] += len(event["samples"]) + len(event.get("skipped", ()))
             if all(trained[role] >= count for role, count in self._due[event["rollout_id"]].items()):
-                self._rollouts = event["rollout_id"] + 1
+                self.rollouts = event["rollout_id"] + 1
         elif kind == "restored":
-            self._rollouts = 1 + max((step[0] for step in event["steps"].values() if step is not None), default=-1)
-            for rollout in [rollout for rollout in self._trained if rollout >= self._rollouts]:
+            self.rollouts = 1 + max((step[0] for step in event["steps"].values() if step is not None), default=-1)
+            for rollout in [rollout for rollout in self._trained if rollout >= self.rollouts]:
                 del self._trained[rollout]
             for rollout in event["lost_rollouts"]:
                 self._due.pop(rollout, None)
+            self._scores = {before: scores for before, scores in self._scores.items() if before <= self.rollouts}
+
+    def held_out_rewards(self) -> dict[str, float]:
+        """Return each dataset's mean reward in the latest evaluation of slime or Miles that was not rolled back."""
+        return self._scores[max(self._scores)] if self._scores else {}
 
     def at(self, now: float, beat: float) -> State | None:
         """Return the state at the time `now`, given the driver's `last_beat`, or None before the first event."""
@@ -111,17 +128,17 @@ class RunState:
             name = end.get("outcome", "finished")
             if name == "restarting":
                 name = "starting" if now - end.time < _WAITING_S else "silent"
-            return State(name, end.time, self._rollouts, end.get("cause", ""), end.get("saved"), end.get("unsaved", ""))
+            return State(name, end.time, self.rollouts, end.get("cause", ""), end.get("saved"), end.get("unsaved", ""))
         sign_of_life = max(beat, self._last)
         is_alive = now - sign_of_life < MISSED_S if beat >= self._launched else None
         if is_alive is False:
-            return State("silent", sign_of_life, self._rollouts, is_alive=False)
+            return State("silent", sign_of_life, self.rollouts, is_alive=False)
         limit = _WAITING_S if self._working_since is None or self._generations else _ALIVE_S if is_alive else _UNKNOWN_S
         if now - self._last > max(limit, _SLOWER * self._longest_pause):
-            return State("silent", self._last, self._rollouts, is_alive=is_alive)
+            return State("silent", self._last, self.rollouts, is_alive=is_alive)
         if self._working_since is None:
-            return State("starting", self._launched, self._rollouts, is_alive=is_alive)
+            return State("starting", self._launched, self.rollouts, is_alive=is_alive)
         generating_since = min(self._generations.values(), default=None)
         return State(
-            "running", self._working_since, self._rollouts, is_alive=is_alive, generating_since=generating_since
+            "running", self._working_since, self.rollouts, is_alive=is_alive, generating_since=generating_since
         )

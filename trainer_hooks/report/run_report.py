@@ -20,12 +20,11 @@ from typing import Any
 from megatron_rollout import __version__
 from trainer_hooks.audit.report import Auditor
 from trainer_hooks.cells.supervision.health import DeathKind
-from trainer_hooks.events.heartbeat import last_beat
-from trainer_hooks.events.log import Event, iter_events
+from trainer_hooks.events.log import Event
 from trainer_hooks.events.lost_time import PARTS, Account
 from trainer_hooks.events.metrics_file import MetricsReader, Row, is_evaluation, supersede
-from trainer_hooks.events.run_health import RunHealth
-from trainer_hooks.events.run_state import RunState, State
+from trainer_hooks.events.run_reader import RunReader
+from trainer_hooks.events.run_state import State
 from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME, SHARE
 from trainer_hooks.view.verdict import verdict_of
@@ -171,16 +170,16 @@ def _describe_goodput(account: Account) -> str:
 def _findings(run: Path) -> Iterator[tuple[str, str]]:
     deaths: list[Event] = []
     counts: Counter[str] = Counter()
-    run_state, health, auditor = RunState(), RunHealth(), Auditor()
-    for event in iter_events(run / "events.jsonl"):  # A long run's log need not fit in memory.
-        deaths += [event] * (event.kind in DEATHS)
+    reader, auditor = RunReader(run), Auditor()
+    for read in reader.read():  # A long run's log need not fit in memory.
+        event = read if isinstance(read, Event) else reader.log.decode(read)
+        if event.kind in DEATHS:
+            deaths.append(event)
         counts[event.kind] += 1
-        run_state.see(event)
-        health.see(event)
         auditor.see(event)
-    if (state := run_state.at(time.time(), last_beat(run))) is None:
+    if (state := reader.state(time.time())) is None:
         raise ValueError("events.jsonl has no event")
-    account = health.account(counts.total() if state.is_killed else None)
+    account = reader.account(state)
     rows = _rollout_rows(metrics := MetricsReader(run))
     if counts["restored"]:  # The file keeps the rollouts that were rolled back until they are trained again.
         rows = [row for row in rows if row["rollout_id"] < state.rollouts]

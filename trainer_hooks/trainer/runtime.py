@@ -107,6 +107,7 @@ class Runtime(RunBase[ModelGroup]):
             trainer_cells=args.num_trainer_cells,
             rollout_cells=args.num_rollout_cells,
             resumed=args.load is not None,
+            num_rollout=args.num_rollout,
             checksums=args.check_weights,
             colocated=args.colocate,
             model=model_name(args.hf_checkpoint) if "hf_checkpoint" in args.given else "built-in task",

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import orjson
 
-from trainer_hooks.events.heartbeat import last_beat
 from trainer_hooks.events.log_summary import LogSummary
 from trainer_hooks.events.metrics_file import MetricsReader, Row
 from trainer_hooks.view.verdict import AuditProcess
@@ -60,12 +59,12 @@ class Feed:
                 return orjson.dumps({"progress": progress})
             unreadable = self._read_metrics()
             now = time.time()
-            state = self._log.state.at(now, last_beat(self.run))
+            state = self._log.run.state(now)
             if state is not None and self._audit is None:
                 self._audit = AuditProcess(self._log.path)
             broken = self._metrics.broken_lines
             reply = {
-                **self._log.since(events, is_killed=state is not None and state.is_killed),
+                **self._log.since(events, state),
                 "progress": 1,
                 "directory": self.run.resolve().name,
                 "view_command": self._view_command,
@@ -98,7 +97,7 @@ class Feed:
 
     def _reset(self) -> None:
         self.close()
-        self._log, self._metrics = LogSummary(self.run / "events.jsonl"), MetricsReader(self.run)
+        self._log, self._metrics = LogSummary(self.run), MetricsReader(self.run)
         self._rows: list[Row] = []
 
     def _is_replaced(self) -> bool:

@@ -101,6 +101,8 @@ class RoleSaver:
             self._own_exports.update(filter(has_export, [exports]))
         if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
             fields["load_options"] = load_options
+        if options.num_rollout is not None:
+            fields["num_rollout"] = options.num_rollout
         if settings.options_digest:
             fields["options"] = settings.options_digest
         cells.log.append(

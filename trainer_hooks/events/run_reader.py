@@ -1,0 +1,62 @@
+"""Follow a run's event log to its state and its account. The dashboard, `report` and `status` all read a run this way."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator
+from contextlib import closing
+from pathlib import Path
+
+from trainer_hooks.events.heartbeat import last_beat
+from trainer_hooks.events.log import Event, LogReader, kind_of
+from trainer_hooks.events.lost_time import Account
+from trainer_hooks.events.run_health import RunHealth
+from trainer_hooks.events.run_state import PER_CELL_KINDS, RunState, State
+
+_PER_CELL = {kind.encode() for kind in PER_CELL_KINDS}
+_SERVER = re.compile(rb'"rollout_cell":(\d+)')
+
+
+class RunReader:
+    """Reads the log in a run's directory, which may still be growing."""
+
+    def __init__(self, run: Path) -> None:
+        self.log, self.progress, self.health = LogReader(run / "events.jsonl"), RunState(), RunHealth()
+        self._serving: set[int] = set()
+
+    def read(self) -> Generator[Event | bytes, None, None]:
+        """Account for the new events, and yield them. See `iter_events` for the errors.
+
+        Most events of a large run change neither its state nor its account. Those are yielded without being decoded.
+        """
+        with closing(self.log.read_bodies()) as bodies:
+            for body in bodies:
+                if (kind := kind_of(body)) in _PER_CELL or (kind == b"refit" and self._is_routine_refit(body)):
+                    yield body
+                    continue
+                event = self.log.decode(body)
+                self._follow_servers(event)
+                self.health.see(event)
+                self.progress.see(event)
+                yield event
+
+    def state(self, now: float) -> State | None:
+        """Return the run's state at the time `now`, or None before its first event."""
+        return self.progress.at(now, last_beat(self.log.path.parent))
+
+    def account(self, state: State | None) -> Account:
+        """Return the account of a run in this state. The cause of a killed driver is the `seq` of the next event."""
+        return self.health.account(self.log.count if state is not None and state.is_killed else None)
+
+    def _is_routine_refit(self, body: bytes) -> bool:
+        """Return whether a `refit` is a successful weight update of a server that was already serving."""
+        server = _SERVER.search(body)
+        return server is not None and int(server[1]) in self._serving and b'"ok":true' in body
+
+    def _follow_servers(self, event: Event) -> None:
+        if event.kind == "refit" and event["ok"]:
+            self._serving.add(event["rollout_cell"])
+        elif event.kind == "run_started":
+            self._serving.clear()
+        elif event.get("side") == "rollout":
+            self._serving.discard(event["cell"])
