@@ -25,6 +25,8 @@ from trainer_hooks.failures import optional_file
 
 LAUNCHES = "launches"
 _PACKAGES = ("torch", "megatron-core", "transformer-engine", "sglang", "ray")
+#: The file of this process's launch, once it is written.
+_current: list[Path] = []
 
 
 @dataclass
@@ -35,7 +37,7 @@ class LaunchRecord:
         number: The NNN of its file, from 1.
         started: The local time in ISO 8601, with its offset.
         command: The command line, quoted for a shell. `directory` is its working directory.
-        plan: The lines of the plan that it has printed.
+        plan: The lines of its plan.
         data: The `path`, the number of `prompts` and the digest `content` of the training data, with its `shuffle` and
             `seed`. It is empty for a custom data source, and until the framework has read the data.
         versions: One "NAME VERSION" for each package.
@@ -53,8 +55,7 @@ class LaunchRecord:
     options: dict[str, str] = field(default_factory=dict)
 
 
-def launch_files(run_dir: str | Path) -> list[Path]:
-    """List the records of a run, oldest first."""
+def _files(run_dir: str | Path) -> list[Path]:
     files = (file for file in Path(run_dir, LAUNCHES).glob("*.json") if file.stem.isdecimal())
     return sorted(files, key=lambda file: int(file.stem))
 
@@ -62,7 +63,7 @@ def launch_files(run_dir: str | Path) -> list[Path]:
 def read_launches(run_dir: str | Path) -> list[LaunchRecord]:
     """Return the records of a run, oldest first, without any that cannot be read. Releases up to 0.8.0 wrote none."""
     records = []
-    for file in launch_files(run_dir):
+    for file in _files(run_dir):
         with suppress(OSError, ValueError, TypeError):
             saved = dict(json.loads(file.read_bytes()))
             records.append(
@@ -79,9 +80,10 @@ def record_launch(
     Args:
         framework: Its name and version, if there is one.
     """
-    with optional_file(folder := Path(run_dir, LAUNCHES)):
+    _current.clear()
+    with optional_file(folder := Path(run_dir, LAUNCHES).absolute()):
         record = LaunchRecord(
-            number=max((int(file.stem) for file in launch_files(run_dir)), default=0) + 1,
+            number=max((int(file.stem) for file in _files(run_dir)), default=0) + 1,
             started=datetime.now().astimezone().isoformat(timespec="seconds"),
             is_restart=is_restart,
             command=shlex.join(cleaned_command(sys.orig_argv)),
@@ -91,14 +93,22 @@ def record_launch(
             options=without_credentials(dict(sorted(options.items()))),
         )
         folder.mkdir(parents=True, exist_ok=True)
-        _write(folder / f"{record.number:03d}.json", asdict(record))
+        _write(file := folder / f"{record.number:03d}.json", asdict(record))
+        _current.append(file)
 
 
-def record_data(run_dir: str | Path, data: Mapping[str, Any]) -> None:
-    """Add the training data to the newest record of a run, once this launch has read it."""
-    with optional_file(Path(run_dir, LAUNCHES)):
-        for file in launch_files(run_dir)[-1:]:
+def record_data(data: Mapping[str, Any]) -> None:
+    """Add the training data to the record of this process's launch."""
+    for file in _current:
+        with optional_file(file):
             _write(file, json.loads(file.read_bytes()) | {"data": without_credentials(data)})
+
+
+def print_record_path() -> None:
+    """Say where the record of this process's launch is, if it has one."""
+    for file in _current:
+        with suppress(OSError):  # The output may be a file on a full disk.
+            print(f"The plan, the command and the options of this launch are in {file}", file=sys.stderr)
 
 
 def installed_versions(*framework: str) -> list[str]:

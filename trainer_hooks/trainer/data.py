@@ -217,7 +217,7 @@ class PromptData:
     def state_dict(self) -> dict[str, Any]:
         """Return the position and a fingerprint of the data, as JSON values."""
         position = {"samples": self._samples, "groups": self._groups}
-        return {**position, "day": self.day.isoformat(), "legacy_reading": self.legacy_reading, **self._identity()}
+        return {**position, "day": self.day.isoformat(), "legacy_reading": self.legacy_reading, **self.identity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume at a saved position. `n_samples_per_prompt` may have changed.
@@ -228,14 +228,15 @@ class PromptData:
         names["content"] = f"the content of {self.option}"
         problems = [
             f"{names[key]} was {state.get(key)} in the checkpoint, now it is {value}"
-            for key, value in self._identity().items()
+            for key, value in self.identity.items()
             if state.get(key) != value
         ]
         if problems:
             raise ValueError("; ".join(problems))
         self._samples, self._groups = state["samples"], state["groups"]
 
-    def _identity(self) -> dict[str, Any]:
+    @property
+    def identity(self) -> dict[str, Any]:
         """Return the values that determine the sequence of prompts, except the chat template. A resume checks them."""
         identity = {"prompts": f"{len(self.prompts)} prompts", "content": self._content, "shuffle": self.shuffle}
         return {**identity, "seed": self.seed} if self.shuffle else identity

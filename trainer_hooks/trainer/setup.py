@@ -22,6 +22,7 @@ from megatron_rollout.runtime.directories import lock, set_aside
 from trainer_hooks.cells.faults import parse_fault
 from trainer_hooks.events.heartbeat import other_driver
 from trainer_hooks.failures import needed_directory
+from trainer_hooks.runs.launch_record import LAUNCHES, record_data, record_launch
 from trainer_hooks.trainer.advice import warn_about_options, warn_about_prompts
 from trainer_hooks.trainer.checkpoint_files import (
     KEPT_OPTIONS,
@@ -30,6 +31,8 @@ from trainer_hooks.trainer.checkpoint_files import (
     goes_on,
     loaded_state,
     model_configs,
+    recorded_options,
+    save_directory,
 )
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.export import check_target
@@ -113,13 +116,27 @@ def prepare(args: argparse.Namespace) -> Job:
         if stages_task:
             _write_task(args, task)
         if not goes_on(args):
-            for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
+            for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log", LAUNCHES):
                 set_aside(Path(args.output_dir) / name)
+        _record(args, prompts)
         summarize(args, prompts, held_out, warmup)  # A command that is rejected prints only its error.
         warn_about_options(args)
         if drops_replay:
             logger.warning(REPLAY_NOTICE)
         return Job(args, tokenizer, rewards, prompts, held_out, warmup.prompts if warmup else [], opened.pop_all())
+
+
+def _record(args: argparse.Namespace, prompts: PromptData) -> None:
+    """Write the launch's record, with a plan of what it loads, trains and saves."""
+    first = 0 if args.load is None else loaded_state(args)["rollout_id"] + 1
+    plan = [
+        f"Run: {args.output_dir}, which {'resumes' if goes_on(args) else 'is new'}",
+        f"Loads: {f'rollout {first - 1} in {args.load}' if first else f'the weights in {args.hf_checkpoint}'}",
+        f"Trains: {f'rollouts {first} to {args.num_rollout - 1}' if first < args.num_rollout else 'nothing'}",
+        f"Saves: {f'to {save_directory(args)}' if args.save or args.save_interval else 'nothing'}",
+    ]
+    record_launch(args.output_dir, plan, {flag: str(value) for flag, value in recorded_options(args).items()})
+    record_data({"path": prompts.path, **prompts.identity})
 
 
 def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:

@@ -18,7 +18,7 @@ from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.ledger import Ledger
-from trainer_hooks.events.log import EventLog
+from trainer_hooks.events.log import Event, EventLog
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
@@ -32,6 +32,7 @@ from trainer_hooks.frameworks.metrics.phases import timed
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings, saving_roles
 from trainer_hooks.run_base import RunBase
+from trainer_hooks.runs.launch_record import print_record_path
 from trainer_hooks.stop.ending import Ending
 from trainer_hooks.stop.listener import listener
 
@@ -90,7 +91,15 @@ class Run(RunBase[TrainGroup]):
         self.has_ended = False
         #: The phase at whose end a stop has interrupted the script, if any.
         self.stopped_after = ""
+        self._has_named_record = False
+        log.listeners.append(self._name_record)
         Run.current = self
+
+    def _name_record(self, event: Event) -> None:
+        """Lead the user to the plan once the framework's thousands of start-up lines have buried it."""
+        if event.kind in ("generation_began", "accepted") and not self._has_named_record:
+            self._has_named_record = True
+            print_record_path()
 
     def request_gpus(self, args: Namespace) -> None:
         """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""

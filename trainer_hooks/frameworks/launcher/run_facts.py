@@ -1,6 +1,6 @@
-"""Save the versions, GPUs, model sizes and layout of a run, which `megatron-rollout report` shows.
+"""Save a launch's record, and the versions, GPUs, model sizes and layout that `megatron-rollout report` shows.
 
-The report is meant to be published, so nothing here may hold a path, a host name or a value of a free-text option.
+The report is meant to be published, so its facts may hold no path, host name or value of a free-text option.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from argparse import Namespace
 from pathlib import Path
 
 from trainer_hooks.failures import optional_file
+from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.seam.option_view import view
-from trainer_hooks.runs.launch_record import installed_versions
+from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.launch_record import installed_versions, print_record_path, record_launch
 
 FACTS_FILE = "run_facts.json"
 #: The layout has this key only if the run is meant to have no logprob mismatch at all.
@@ -32,6 +34,15 @@ def gpus_here() -> list[str]:
     if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
         return gpus[: len([name for name in visible.split(",") if name.strip() not in ("", "-1")])]
     return gpus
+
+
+def record_plan(args: Namespace, plan: str, framework_version: str) -> None:
+    """Write the record of a launch with cells. It has the actor's options, and those in which the critic differs."""
+    options, critic = (dict(Settings(args).parsed_options.get(role, {})) for role in ("actor", "critic"))
+    options |= {f"{flag} for the critic": text for flag, text in critic.items() if text != options.get(flag)}
+    is_restart = RestartState.current().is_restart
+    record_launch(args.output_dir, plan.splitlines(), options, framework_version, is_restart=is_restart)
+    print_record_path()
 
 
 def write_run_facts(args: Namespace, framework_version: str) -> None:
