@@ -19,6 +19,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.heartbeat import Heartbeat
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import EventLog
+from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.listener import listener
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ class RunBase[Group: TrainGroup]:
         self.groups: dict[str, Group] = {}
         self.steering: ControlServer | None = None
         self.rollout_id = 0
+        deadline.follow(log)
         log.append("run_started", run=self.run, **started)
         self._heartbeat = Heartbeat(log.path.parent)
 

@@ -7,3 +7,5 @@ REQUEST = "stop-requested"
 ACCEPTED = "stopping"
 #: The exit status of a launch that was stopped.
 STOPPED = 130
+#: The option that sets a deadline, and the `cause` in `launch_ended` of a launch that it has stopped.
+DEADLINE = "--stop-by"

@@ -1,4 +1,4 @@
-"""Turn Ctrl-C, SIGTERM and `megatron-rollout stop` into one KeyboardInterrupt, at a time when the run can save.
+"""Turn Ctrl-C, SIGTERM, `megatron-rollout stop` and a deadline into one KeyboardInterrupt, when the run can save.
 
 Ray lets no other exception out of a `ray.get` that a signal interrupts, so the cause of the stop is kept here.
 """
@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Set
 from pathlib import Path
 
-from trainer_hooks.stop import ACCEPTED, REQUEST
+from trainer_hooks.stop import ACCEPTED, DEADLINE, REQUEST
 
 _POLL_S = 0.25
 #: The main thread is interrupted again after this long, because a destructor or a bare `except` can swallow an interrupt.
@@ -32,6 +32,7 @@ class StopListener:
     Attributes:
         cause: What has first asked this process to stop, or "".
         has_failed: Whether `cause` describes a failure that a watchdog has found, and not a user's request.
+        stop_at: The time since the epoch at which the launch must stop in order to meet its deadline.
     """
 
     def __init__(self) -> None:
@@ -40,6 +41,7 @@ class StopListener:
     def _reset(self) -> None:
         self.cause = ""
         self.has_failed = False
+        self.stop_at = math.inf
         self._ctrl_c_count = 0
         self._signaled_at: dict[int, float] = {}
         self._deferred_for: set[str] = set()
@@ -81,6 +83,11 @@ class StopListener:
         """From any thread, end the launch as a stop does, but as a failure. This needs `accepting_requests`."""
         self.has_failed, self.cause = True, cause
 
+    def stop(self, cause: str) -> None:
+        """Stop from the main thread: raise KeyboardInterrupt now, or at the end of the deferred work."""
+        self.cause = self.cause or cause
+        self.allow("")
+
     def defer(self, work: str) -> None:
         """Let a stop wait until `allow` is called for the same `work`, which is a noun for the user."""
         self._deferred_for.add(work)
@@ -108,7 +115,7 @@ class StopListener:
 
     def cause_of(self, error: BaseException | None) -> str:
         """Return what has stopped a launch that ends with `error`, or "" if nothing has."""
-        return self.cause or "Ctrl-C" * isinstance(error, KeyboardInterrupt)
+        return self.cause or ("Ctrl-C" if isinstance(error, KeyboardInterrupt) else "")
 
     def _on_signal(self, number: int, _: object) -> None:
         if (now := time.monotonic()) - self._signaled_at.get(number, -math.inf) < _ECHO_S:
@@ -128,6 +135,8 @@ class StopListener:
         while not closed.wait(_POLL_S):
             if _accept_requests(directory, abandoned) and not self.cause:
                 self.cause = "megatron-rollout stop"
+            elif time.time() >= self.stop_at and not self.cause and _EXIT not in self._deferred_for:
+                self.cause = DEADLINE
             elif not self.cause or self._deferred_for:
                 interrupted_at = time.monotonic()
                 continue

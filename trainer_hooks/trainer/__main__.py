@@ -14,6 +14,7 @@ from megatron_rollout import __version__
 from megatron_rollout.runtime.driver_exit import exit_now
 from trainer_hooks.failures import reject
 from trainer_hooks.stop import STOPPED
+from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer.waiting import waiting_for
 
@@ -44,6 +45,7 @@ def _run(argv: Sequence[str] | None, keeps_ray: bool) -> int:
         except (OSError, ValueError) as error:
             return reject(error)
         from trainer_hooks.trainer.loop import run
+    deadline.set(job.args.stop_by)
     with listener.accepting_requests(job.args.output_dir):
         return run(job, keeps_ray)
 

@@ -28,6 +28,7 @@ from trainer_hooks.events.formats import CHECKPOINT_FORMAT
 from trainer_hooks.events.log import sync_directory
 from trainer_hooks.migrations.built_in import migrate_data_position
 from trainer_hooks.samples.ahead import OpenRollouts
+from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.ending import CANCELLED, Ending
 from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer.checkpoint_files import (
@@ -268,7 +269,7 @@ class Checkpoints:
         assert end is not None
         last = end.rollout_id + 1 == self.args.num_rollout
         due = bool(every and (end.rollout_id + 1) % every == 0) or bool(self.args.save and last)
-        if due or (self._failures and self._writing is None):
+        if due or deadline.needs_save or (self._failures and self._writing is None):
             self._settle(wait=True)
             self._begin(end)
         while last and self._writing is not None:

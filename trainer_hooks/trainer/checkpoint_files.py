@@ -36,7 +36,7 @@ STATE = "run.json"
 #: those unless the command line sets them.
 KEPT_OPTIONS = frozenset({"tool_key", "kl_loss_type", "task_defaults"})
 #: The options that say where a launch reads and writes, and not how it trains.
-_PLACES = frozenset({"output_dir", "save", "load", "from_run", "save_hf", "ray_address"})
+_PLACES = frozenset({"output_dir", "save", "load", "from_run", "save_hf", "ray_address", "stop_by"})
 _FIELDS = {"run": str, "shards": str, "rollout_id": int, "version": int, "data": dict, "steps": dict, "files": dict}
 _DIMENSIONS = ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups", "vocab_size")
 

@@ -17,6 +17,7 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.samples.zero_advantages import SHARE
 from trainer_hooks.stop import STOPPED
+from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.ending import Ending, log_ending
 from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer.advice import saving_advice, step_times
@@ -121,6 +122,7 @@ def train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) 
     keep_initial_policy(args, runtime.group)
 
     rollout_id, refitted = start, False
+    evaluated: set[int] = set()
     advice = saving_advice(args)
     while True:
         try:
@@ -130,11 +132,14 @@ def train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) 
                 refitted = True
             ends = rollout_id >= args.num_rollout
             is_eval_due = rollout_id == start or ends or (args.eval_interval and rollout_id % args.eval_interval == 0)
-            if is_eval_due and job.held_out is not None:
+            if is_eval_due and job.held_out is not None and rollout_id not in evaluated:
+                deadline.require("evaluation")
                 with report.phase("eval"):
                     report.evaluation(rollout_id, evaluate(job, runtime.generation, job.held_out.all()))
+                evaluated.add(rollout_id)
             if ends:
                 break
+            deadline.require("rollout")
             samples, tokens = generate_rollout(job, runtime, checkpoints, report, rollout_id)
             with listener.deferred("training"):
                 train_rollout(job, runtime, report, rollout_id, samples)
@@ -149,8 +154,10 @@ def train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) 
             rollout_id += 1
         except NoLiveCells as cause:
             rollout_id, refitted = checkpoints.recover(cause), False
+            evaluated &= set(range(rollout_id + 1))  # The later weights are gone.
 
     if args.save_hf:
+        deadline.require("export")
         runtime.group.save_hf(args.save_hf)
     runtime.profile.reached(args.num_rollout, runtime.groups, runtime.generation.cells)
     runtime.log.append("run_finished", rollouts=args.num_rollout)

@@ -29,6 +29,7 @@ from trainer_hooks.arguments import BACKENDS, amount, fraction, out_of_range, ru
 from trainer_hooks.cells.faults import parse_fault
 from trainer_hooks.failures import reject_usage
 from trainer_hooks.samples.zero_advantages import SKIP
+from trainer_hooks.stop.deadline import add_deadline_argument, deadline_problems
 from trainer_hooks.trainer.prompt_files import FOLDER_RULE, files_of, skipped_in
 from trainer_hooks.trainer.rewards import REWARDS
 from trainer_hooks.trainer.step.advantages import ADVANTAGE_ESTIMATORS, GROUP_ESTIMATORS
@@ -208,6 +209,7 @@ def _add_run(parser: argparse.ArgumentParser) -> None:
     branch = "Begin a new run from the newest checkpoint of another, or from that of its rollout N."
     add("--from", run_point, branch, dest="from_run", metavar="RUN[:N]")
     add("--save-hf", directory, "Export the final policy in Hugging Face format. Only its own run replaces an export.")
+    add_deadline_argument(parser, "Output and checkpoints")
     add = option_group(parser, "Advanced: layout and run")
     add("--trainer-cell-size", count, "Ranks per trainer cell (default: TP x PP x CP).")
     fewer = "GPU fraction per process. Below 1, single-rank cells share a GPU, which is useful for testing."
@@ -438,6 +440,7 @@ def _conflicts(args: argparse.Namespace) -> Iterator[str]:
     for option in _MOE_BALANCING:
         if value := getattr(args, option[2:].replace("-", "_")):
             yield f"{option} {value:g}: MoE routers are trained by the policy loss only; set it to 0"
+    yield from deadline_problems(args.stop_by, has_checkpoints=bool(args.save or args.save_interval))
     if args.bf16 and args.fp32:
         yield "--bf16 and --fp32 exclude each other"
 

@@ -11,8 +11,8 @@ import sys
 from dataclasses import asdict, dataclass
 
 _VARIABLE = "TRAINER_HOOKS_RESTART_STATE"
-#: These options only say where a launch reports, and a requeued job often changes them.
-_REPORTING = re.compile(r"(output-dir|wandb-)")
+#: These options only say where a launch reports and when it ends, and a requeued job often changes them.
+_REPORTING = re.compile(r"(output-dir|wandb-|stop-by)")
 
 
 @dataclass(frozen=True)
@@ -21,6 +21,9 @@ class RestartState:
 
     #: Whether the launcher itself has run this command again.
     is_restart: bool = False
+
+    #: The time of --stop-by, whose duration counts from the user's launch.
+    stop_by: float | None = None
 
     # `prepare_resume` sets the next fields when a launch begins.
     output_dir: str = ""

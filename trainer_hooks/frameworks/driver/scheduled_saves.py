@@ -10,6 +10,7 @@ from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, 
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.stop.deadline import deadline
 
 #: The work for which a stop waits from the beginning of a rollout's training until all roles can save that rollout.
 ROLLOUT = "training of this rollout"
@@ -36,8 +37,10 @@ class ScheduledSaves:
         self.next_rollout = loaded_start if options.start_rollout_id is None else options.start_rollout_id
         if self.role == "actor" and options.save_hf:
             if options.num_rollout <= self.next_rollout:  # The script trains nothing, and so would export nothing.
+                deadline.require("export")
                 self.saver.export(self.next_rollout - 1)
             elif self.run.history.interrupted_save == self.next_rollout - 1:
+                deadline.require("export")
                 self.saver.repair_export(self.next_rollout - 1)
         if is_last := self.role == "critic" or not options.use_critic:  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
@@ -61,7 +64,7 @@ class ScheduledSaves:
         """Save a recovery checkpoint after a rollout, if one is due and the training script does not save this rollout."""
         makes_up = rollout_id in self.run.makes_up_after
         is_timely = self.run.save_timer.is_due(rollout_id) and Settings(self.args).measures_recovery_interval
-        is_wanted = makes_up or is_timely or is_recovery_due(self.args, rollout_id)
+        is_wanted = makes_up or is_timely or deadline.needs_save or is_recovery_due(self.args, rollout_id)
         is_due = is_wanted and not script_saves_after(self.args, rollout_id)
         if is_due and self.run.allows_recovery_save(self.args, rollout_id):
             force_sync = makes_up or rollout_id + 1 == view(self.args).num_rollout

@@ -35,7 +35,7 @@ def choose_recovery_saves(args: Namespace) -> str:
         return "the framework has turned --save off"
     if options.save_interval == 1:
         return "the script saves after every rollout"
-    if options.rollout_global_dataset and not has_stock_data_source(args):
+    if options.rollout_global_dataset and not (has_stock_data_source(args) or options.stop_by):
         return "a custom --data-source-path saves its position only as planned, so it needs --recovery-save-interval N"
     Settings(args).measures_recovery_interval = True
     return ""

@@ -14,8 +14,8 @@ from trainer_hooks.frameworks.options.args import RUN_DIR, add_launcher_argument
 HELP_ALL = "--help-all"
 #: The command with which a launch script starts its job.
 SUBMIT = "ray job submit"
-_SHOWN = f"""{RUN_DIR} --from --dry-run --num-trainer-cells --no-lean-steps --recovery-save-interval --rollout-backend
-    --rollout-python --true-on-policy"""
+_SHOWN = f"""{RUN_DIR} --from --dry-run --stop-by --num-trainer-cells --no-lean-steps --recovery-save-interval
+    --rollout-backend --rollout-python --true-on-policy"""
 
 
 def is_launch_script(path: str) -> bool:

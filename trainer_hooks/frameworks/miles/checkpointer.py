@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.checkpoints.retention import taken_path
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.live_groups import live_groups
-from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
+from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation, require_time
 from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch
 from trainer_hooks.frameworks.driver.scheduled_saves import ROLLOUT
 from trainer_hooks.frameworks.driver.shares import sample_ids
@@ -41,6 +41,7 @@ from trainer_hooks.frameworks.miles.workers import POLL_S, Handle, Pool, watched
 from trainer_hooks.frameworks.restart.failed_nodes import leave_failing_gpus
 from trainer_hooks.frameworks.restart.launches import end_before_teardown
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
@@ -108,18 +109,19 @@ class ExecutorHandle(Handle):
         if not Settings(self._args).has_native_trainer:
             await self.handle.keep_batches_whole(self._args)
 
-    async def repeat_lost_evaluation(self) -> None:
-        """Do that before the launch's first rollout, or before its end if it has none."""
-        actor, is_first, self._is_first = live_groups["actor"], self._is_first, False
-        if (
-            is_first
-            and (rollout := lost_evaluation(actor.args, actor.run.log.recovered, actor.next_rollout)) is not None
-        ):
+    async def end_start(self) -> None:
+        """Before the launch's first rollout, or its end if it has none, repeat a lost evaluation and obey --stop-by."""
+        if not self._is_first:
+            return
+        actor = live_groups["actor"]
+        if (rollout := lost_evaluation(actor.args, actor.run.log.recovered, actor.next_rollout)) is not None:
             await InferenceHandle.current.prepare_eval()
             await self.eval(rollout)
+        self._is_first = False
+        require_time(actor.args, actor.next_rollout, is_start=True)
 
     async def get(self, rollout_id: int) -> object:
-        await self.repeat_lost_evaluation()
+        await self.end_start()
         batch, means = await self._generate(rollout_id, False, self._get_with_position(rollout_id))
         batches[rollout_id] = {"samples": sample_ids(rollout_id, range(len(batch.sample_indices or ()))), **means}
         return batch
@@ -149,6 +151,8 @@ class ExecutorHandle(Handle):
                 raise
 
     async def eval(self, rollout_id: int, **options: object) -> None:
+        if self._is_first:  # `after_train` has made room for the later ones.
+            deadline.require("evaluation")
         await self._generate(rollout_id, True, self.handle.eval(rollout_id, **options))
 
     async def _generate(self, rollout_id: int, is_evaluation: bool, call: Any) -> tuple[Any, dict[str, float]]:
@@ -203,10 +207,8 @@ class RunCheckpointer(PeriodicCheckpointer):
         """Save what is due, and then obey a stop."""
         del batches[rollout_id]
         stored_batches.pop(rollout_id, None)
-        self._actor.trained, self._actor.next_rollout = (
-            rollout_id,
-            rollout_id + 1,
-        )  # Also if only the critic has trained.
+        self._actor.trained = rollout_id  # Also if only the critic has trained.
+        self._actor.next_rollout = rollout_id + 1
         args, positions = self._actor.args, ExecutorHandle.current.temporary_positions
         positions -= {number for number in positions if number < rollout_id and _delete_unused_position(args, number)}
         if self.save_due(rollout_id):
@@ -216,6 +218,7 @@ class RunCheckpointer(PeriodicCheckpointer):
                 role.save_for_recovery(rollout_id)
         await super().after_train(rollout_id)
         listener.allow(ROLLOUT)
+        require_time(args, rollout_id + 1)
         if rollout_id + 1 < args.num_rollout:
             leave_failing_gpus([*servers.failing.values(), *self._actor.failing_gpus()])
 
@@ -226,7 +229,7 @@ class RunCheckpointer(PeriodicCheckpointer):
         asyncio.get_running_loop().set_exception_handler(_report_unless_exit)
         try:
             if succeeded:
-                await ExecutorHandle.current.repeat_lost_evaluation()
+                await ExecutorHandle.current.end_start()
                 await super().close(succeeded)
                 for role in _roles():
                     role.saver.complete_pending()

@@ -24,6 +24,7 @@ from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, roles
 from trainer_hooks.frameworks.security.auth import token_of
 from trainer_hooks.samples.zero_advantages import LEAN
+from trainer_hooks.stop.deadline import add_deadline_argument
 
 if TYPE_CHECKING:
     from trainer_hooks.frameworks.seam.protocols import ServerGroupConfig
@@ -49,6 +50,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     branch = "Begin a new run with the newest checkpoint of another, or that of its rollout N. RUN may also be a --save"
     add("--from", str, branch, dest="from_run", metavar="RUN[:N]")
     add("--dry-run", None, "Print what the launch would load, save and turn on, and exit")
+    add_deadline_argument(parser, "The run")
     add_engine_arguments(parser, entry_point="launcher")
     add_cell_arguments(parser)
     add_skipping_argument(parser)

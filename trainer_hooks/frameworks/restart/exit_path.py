@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 from argparse import Namespace
+from dataclasses import replace
 
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
@@ -25,6 +26,7 @@ from trainer_hooks.frameworks.restart.relaunch import grow, restart
 from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.stop import STOPPED
+from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.ending import Ending, log_ending
 from trainer_hooks.stop.listener import listener
 
@@ -33,8 +35,11 @@ _signals, _requests = contextlib.ExitStack(), contextlib.ExitStack()
 
 
 def listen_for_stops(args: Namespace) -> None:
-    """Let Ctrl-C, SIGTERM and `megatron-rollout stop` lead to `end_launch`. Call this in the main thread."""
+    """Let Ctrl-C, SIGTERM, `megatron-rollout stop` and --stop-by lead to `end_launch`. Call this in the main thread."""
     _signals.enter_context(listener.handling_signals())
+    state = RestartState.current()
+    deadline.set(stop_by := state.stop_by or view(args).stop_by)
+    replace(state, stop_by=stop_by).make_current()
     _requests.enter_context(listener.accepting_requests(args.output_dir))
     atexit.register(_requests.close)
 
@@ -89,10 +94,16 @@ def end_launch(args: Namespace, error: BaseException | None, *, is_command: bool
 
 
 def _restart_if_it_helps(args: Namespace, failure: Exception, ending: Ending) -> None:
-    def log(restarts: bool) -> None:
-        _log(args, Ending("restarting", ending.cause, ending.saved, ending.unsaved) if restarts else ending)
-        if restarts:
-            _requests.close()  # A later request is for the next launch.
+    def log(restarts: bool, pause_s: float = 0.0) -> None:
+        _log(args, replace(ending, outcome="restarting") if restarts else ending)
+        if not restarts:
+            return
+        deadline.require("restart", pause_s=pause_s)
+        if listener.cause:
+            _log(args, stopped := replace(ending, outcome="stopped", cause=listener.cause))
+            print(f"{stopped.describe()} It would have restarted, because {ending.cause}.", file=sys.stderr)
+            raise SystemExit(STOPPED)
+        _requests.close()  # A later request is for the next launch.
 
     if isinstance(failure, MoreGpus):
         log(restarts=True)

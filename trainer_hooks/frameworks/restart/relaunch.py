@@ -33,11 +33,11 @@ _ENVIRONMENT = dict(os.environ)
 _EXIT_S = 60.0
 
 
-def restart(args: Namespace, error: Exception, log: Callable[[bool], None] = lambda restarts: None) -> NoReturn:
+def restart(args: Namespace, error: Exception, log: Callable[[bool, float], None] = lambda *_: None) -> NoReturn:
     """Run this process's command again, so that it resumes from the last checkpoint, or starts over before the first.
 
     Args:
-        log: Called with whether the run restarts, before it does or ends.
+        log: Called with whether the run restarts and the seconds of its pause, before it does or ends.
 
     Raises:
         SystemExit: The run can do neither, or has used up its restarts. The message says what to do.
@@ -45,7 +45,7 @@ def restart(args: Namespace, error: Exception, log: Callable[[bool], None] = lam
     state = replace(RestartState.current(), output_dir=args.output_dir)
     failure = failure_of(error, save_traceback(error, args.output_dir))
     decision = decide(state, failure, progress_of(args), args.max_run_restarts)
-    log(decision.state is not None)
+    log(decision.state is not None, 60 * decision.pause_minutes)
     if decision.state is None:
         raise SystemExit(f"error: {decision.message}")
     print(decision.message, file=sys.stderr)

@@ -220,6 +220,7 @@ class Options:
     run_dir: Any
     scratch_dir: Any
     skip_zero_advantages: Any
+    stop_by: Any
     true_on_policy: Any
 
     def __init__(self, args: object) -> None:

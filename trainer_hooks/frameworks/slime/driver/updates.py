@@ -14,7 +14,7 @@ import ray
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.live_groups import live_groups
-from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation
+from trainer_hooks.frameworks.driver.lost_evaluation import lost_evaluation, require_time
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.scheduled_saves import ROLLOUT
 from trainer_hooks.frameworks.seam.option_view import view
@@ -23,6 +23,7 @@ from trainer_hooks.frameworks.seam.settings import training_roles
 from trainer_hooks.frameworks.servers.losses import NoLiveEngines
 from trainer_hooks.frameworks.slime.driver.pool import ServerPool
 from trainer_hooks.frameworks.slime.driver.weight_update import Sender, WeightUpdate
+from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
@@ -50,7 +51,7 @@ class UpdatingCells(FrameworkCells):
     def update_weights(self) -> None:
         """Send the weights to all live servers. See `WeightUpdate.send` for the errors."""
         if view(self.args).debug_train_only:
-            return
+            return require_time(self.args, self.next_rollout)
         with self.run.trainers, self.run.timed("update"):
             if is_first := self.run.pool is None:
                 self.run.pool = self._pool
@@ -59,7 +60,9 @@ class UpdatingCells(FrameworkCells):
             self._has_trained = False
             self.run.begin(self.next_rollout)
         if is_first and (rollout := lost_evaluation(self.args, self.run.log.recovered, self.next_rollout)) is not None:
+            deadline.require("evaluation")
             self.evaluate(rollout)
+        require_time(self.args, self.next_rollout, is_start=is_first)
 
     def evaluate(self, rollout_id: int) -> None:
         """Evaluate right after a weight update. Like the script's own call, this ends if the manager dies or hangs."""
