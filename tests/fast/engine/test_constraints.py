@@ -45,29 +45,44 @@ def test_responses_match_their_grammars_whatever_the_schedule(request, checkpoin
     assert bool(seen["accepted"]) == ("speculative_algorithm" in options)
 
 
-def _allowed_after_rejected_drafts(grammar, drafts, written):
-    """Return the bytes that may follow `written`, in a response whose first step has rejected the text `drafts`."""
+def _masks_along(params, written, drafts):
+    """Return the mask after each token of `written`, in a response of which every step rejects the text `drafts`."""
     grammars = compiler.Grammars(tokenizer := chat_tokenizer(), VOCAB, [EOS])
-    answer = response.ConstrainedResponse(SamplingParams(grammar=grammar), [EOS], grammars)
-    masks = np.empty((len(drafts) + 1, grammars.mask_bytes), np.uint8)
-    constraints._fill(masks, [answer], [0], threads=1)
-    has_failed = constraints._fill_after_drafts(masks, [answer], np.array([tokenizer.encode(drafts)]), threads=1)
-    for token in tokenizer.encode(written):
+    answer = response.ConstrainedResponse(params, [EOS], grammars)
+    masks, seen = np.empty((len(drafts) + 1, grammars.mask_bytes), np.uint8), []
+    for token in [*tokenizer.encode(written), EOS]:
+        constraints._fill(masks, [answer], [0], threads=1)
+        seen.append(np.unpackbits(masks[0], bitorder="little").nonzero()[0].tolist())
+        assert token in seen[-1], answer.error
+        if drafts:
+            constraints._fill_after_drafts(masks, [answer], np.array([tokenizer.encode(drafts)]), threads=1)
         answer.advance(token)
-    constraints._fill(masks, [answer], [0], threads=1)
-    return set(tokenizer.decode(np.unpackbits(masks[0], bitorder="little").nonzero()[0].tolist())), has_failed
+    return seen
 
 
-@pytest.mark.parametrize("max_copied", [0, -1], ids=["copy", "rollback"])
-def test_rejected_drafts_leave_no_mask_behind(monkeypatch, max_copied):
-    monkeypatch.setattr(response, "_MAX_COPIED_TOKENS", max_copied)
-    grammar = 'start: "(" NUMBER ")" | "[" NUMBER "]"\nNUMBER: /[01]+/'
-    assert _allowed_after_rejected_drafts(grammar, "(1", "[1") == (set("01]"), False)
-
-
-def test_a_rejected_draft_that_leads_to_a_dead_end_does_not_fail_the_response():
-    grammar = 'start: "a" endless | "bc"\nendless: endless "a"'
-    assert _allowed_after_rejected_drafts(grammar, "a", "b") == ({"c"}, True)
+@pytest.mark.parametrize(
+    ("grammar", "reasoning", "written", "drafts"),
+    [
+        ('start: "(" NUMBER ")" | "[" NUMBER "]"\nNUMBER: /[01]+/', "none", "[1]", "(1"),
+        ('start: "x" ("a" endless | "bc")\nendless: endless "a"', "none", "xbc", "a"),
+        ('start: "x" ("a" endless | "bc")\nendless: endless "a"', "open", "a</think>xbc", "a"),
+        ('start: body "c"\nbody[stop="."]: /[ab]+/', "none", "bab.c", "ab"),
+        ('start: body "c"\nbody[max_tokens=9]: /[ab]+/', "none", "babc", "ab"),
+        (
+            'start: " <" "think>" body "<" "/think>c" // </think>\nbody[stop="."]: /[ab]+/',
+            "open",
+            " <think>ba.</think>c",
+            "ab",
+        ),
+    ],
+    ids=["plain", "dead end", "dead end after a thought", "stop", "max_tokens", "stop within a thought"],
+)
+def test_rejected_drafts_change_no_mask_at_any_length(monkeypatch, grammar, reasoning, written, drafts):
+    params = SamplingParams(grammar=grammar, reasoning_state=reasoning)
+    expected = _masks_along(params, written, "")
+    for max_copied in (1000, 1, -1):  # A longer response rolls its matcher back.
+        monkeypatch.setattr(response, "_MAX_COPIED_TOKENS", max_copied)
+        assert _masks_along(params, written, drafts) == expected
 
 
 @pytest.mark.parametrize(("patterns", "threads"), [("aaaa", 1), ("abab", 2), ("abcd", 3), ("", 1)])

@@ -35,6 +35,7 @@ class Position(NamedTuple):
 
     Attributes:
         state: The grammar's state. It is None without a grammar, and where only a thought can follow.
+        length: The tokens of the response so far.
         matched: The tokens that a matcher has consumed in place, which can be taken back.
         tail: The text that may be the start of the next tag.
         thought: The tokens of reasoning so far.
@@ -42,15 +43,16 @@ class Position(NamedTuple):
 
     phase: _Phase
     state: LLMatcher | None
-    matched: int = 0
-    tail: bytes = b""
-    thought: int = 0
+    length: int
+    matched: int
+    tail: bytes
+    thought: int
 
 
 class ConstrainedResponse:
     """The grammar and reasoning state of one running sample. Its masks have one bit per token, lowest first.
 
-    `advance` and `complete` run for every token of every constrained sample, so their common cases allocate nothing.
+    `advance` and `complete` run for every token of every constrained sample, so their common cases create no object.
 
     Attributes:
         grammar: The compiled grammar, which all responses with the same one share, or None.
@@ -72,11 +74,20 @@ class ConstrainedResponse:
         self._vocabulary = grammars.vocabulary()
         self._close = self._vocabulary.tags.close.encode()
         self.grammar = compiled
-        self._start = compiled and compiled.deep_copy()
         #: Whether the grammar applies only to the answer.
         self._waits = compiled is not None and not grammars.covers_thought(params)
+        self._first_phase = _FIRST_PHASE[params.reasoning_state]
+        self._can_roll_back = True
+        self._replay([])
+
+    def _replay(self, tokens: list[int]) -> None:
+        """Start with a new matcher, and advance by these tokens."""
+        self._start = self.grammar and self.grammar.deep_copy()
+        self._tokens: list[int] = []
         self._matched, self._tail, self._thought = 0, b"", 0
-        self._enter(_FIRST_PHASE[params.reasoning_state], self._start)
+        self._enter(self._first_phase, self._start)
+        for token in tokens:
+            self.advance(token)
 
     def _enter(self, phase: _Phase, state: LLMatcher | None) -> None:
         self._phase, self._state = phase, state
@@ -86,14 +97,16 @@ class ConstrainedResponse:
         self.answer_matcher = state if self._is_answering else None
 
     def begin_drafts(self) -> Position:
-        """Return the position to which `go_back` returns after draft tokens. In a short answer, those go to a copy."""
-        position = Position(self._phase, self._state, self._matched, self._tail, self._thought)
-        if self.answer_matcher is not None and self._matched <= _MAX_COPIED_TOKENS:
-            self._enter(self._phase, self.answer_matcher.deep_copy())
+        """Return the position to which `go_back` returns after draft tokens. In a short match, those go to a copy."""
+        position = Position(self._phase, self._state, len(self._tokens), self._matched, self._tail, self._thought)
+        copies = self._matched <= _MAX_COPIED_TOKENS or not self._can_roll_back
+        if copies and self.matcher is not None and (self._is_answering or not self._waits):
+            self._enter(self._phase, self.matcher.deep_copy())
         return position
 
     def advance(self, token: int) -> None:
         """Append a token to the response."""
+        self._tokens.append(token)
         if token in self._stop_ids:
             self._enter(_Phase.ENDED, self._state)
             return
@@ -125,7 +138,7 @@ class ConstrainedResponse:
         opening = self._vocabulary.opening
         if text.lstrip().startswith(opening):
             self._tail = b""
-            self._enter(_Phase.THINKING, self._start)
+            self._enter(_Phase.THINKING, self._start if self._waits else self._state)
             return
         state = self._state
         if state and self._waits:  # The text may yet open a thought, so the earlier state must remain.
@@ -136,10 +149,16 @@ class ConstrainedResponse:
         self._enter(_Phase.MAY_THINK if opening.startswith(text.lstrip()) else _Phase.ANSWERING, state)
 
     def go_back(self, position: Position) -> None:
-        """Roll the state back to an earlier `position`, which undoes the draft tokens since then."""
-        phase, state, matched, self._tail, self._thought = position
-        if state and state is self._state and self._matched > matched:
-            state.rollback(self._matched - matched)
+        """Roll the state back to an earlier `position`, which undoes the draft tokens since then.
+
+        llguidance cannot roll back a matcher that a draft token has led into an error, nor any of a grammar with `stop=`
+        or `max_tokens=`. Such a response is matched again once, and then always copies its matcher.
+        """
+        phase, state, length, matched, self._tail, self._thought = position
+        del self._tokens[length:]
+        if state and state is self._state and self._matched > matched and not state.rollback(self._matched - matched):
+            self._can_roll_back = False
+            return self._replay(self._tokens)
         self._matched = matched
         self._enter(phase, state)
 
