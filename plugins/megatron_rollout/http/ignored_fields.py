@@ -54,11 +54,16 @@ CHANGE_OUTPUT = {
 }  # fmt: skip
 
 
-def refuse_other_fields(body: Mapping[str, Any], implemented: Collection[str], route: str, prefix: str = "") -> None:
-    """Raise RequestError 400 for the first field of `body` that is set, but neither implemented nor harmless on `route`."""
+def refuse_other_fields(
+    body: Mapping[str, Any], implemented: Collection[str], route: str, prefix: str = "", prompts: int = 1
+) -> None:
+    """Raise RequestError 400 for the first field of `body` that is set, but neither implemented nor harmless on `route`.
+
+    A list with as many items as the request has `prompts` holds one value for each.
+    """
     for name in sorted(body.keys() - implemented - _ANY_ROUTE - HARMLESS.get(route, set())):
         default = False if name.startswith("return_") else _DEFAULTS.get(name)
-        values = body[name] if isinstance(body[name], list) else [body[name]]  # A batch has one value per prompt.
+        values = body[name] if isinstance(body[name], list) and len(body[name]) == prompts else [body[name]]
         if not all(value in (None, default, "", [], {}) for value in values):
             problem = f"is not supported by the Megatron engine (got {short_repr(body[name])}); leave it out"
             raise bad_field(prefix + name, problem)

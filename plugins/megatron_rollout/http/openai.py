@@ -6,9 +6,9 @@ import time
 import uuid
 from collections.abc import Callable
 from itertools import repeat
-from typing import Any
+from typing import Any, Literal
 
-from pydantic import AliasChoices, ConfigDict, Field, model_validator
+from pydantic import AliasChoices, ConfigDict, Field, field_validator, model_validator
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -28,9 +28,9 @@ from megatron_rollout.http.chat.tool_formats import Tools
 from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.completion_logprobs import completion_logprobs
 from megatron_rollout.http.encoding import Rows
-from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import chat_images
-from megatron_rollout.http.limits import check_chat_size
+from megatron_rollout.http.limits import MAX_CHAT_ITEMS, check_chat_size
 from megatron_rollout.http.logprobs import SamplerFields
 from megatron_rollout.http.protocol import (
     CacheFields,
@@ -88,6 +88,11 @@ class _Body(SamplingFields, CacheFields):
     lora_path: Any = None
     rid: RequestIds = None
 
+    @field_validator("stop")
+    @classmethod
+    def _without_empty_stops(cls, stop: list[str]) -> list[str]:
+        return list(filter(None, stop))
+
     @model_validator(mode="before")
     @classmethod
     def _with_sampling_params(cls, data: Any) -> Any:
@@ -124,6 +129,13 @@ class Tool(RequestModel):
     function: Function
 
 
+class AllowedTools(RequestModel):
+    """`tool_choice.allowed_tools`, which selects some of the request's tools."""
+
+    mode: Literal["auto", "required"]
+    tools: list[Tool] = Field(max_length=MAX_CHAT_ITEMS)
+
+
 class ChatRequest(TemplateFields, _Body, RoutingReplayFields, SamplerFields):
     """The body of `/v1/chat/completions`, with SGLang's extensions.
 
@@ -136,6 +148,7 @@ class ChatRequest(TemplateFields, _Body, RoutingReplayFields, SamplerFields):
     logprobs: bool = False
     top_logprobs: int = Field(0, ge=0)
     parallel_tool_calls: bool = True
+    function_call: Literal["none", "auto"] = "none"  # It chooses among `functions`, which must be empty.
     mm_processor_kwargs: Any = None
     input_ids: Any = None
     return_meta_info: bool = False
@@ -188,7 +201,15 @@ async def completions(frontend: Frontend, request: Request) -> Response:
 def parse_chat(frontend: Frontend, fields: dict[str, Any]) -> ChatRequest:
     """Validate the body of a chat. Raises RequestError 400."""
     check_chat_size(fields, frontend.client.spec.engine.max_sequence_length)
-    return parse(ChatRequest, fields)
+    body = parse(ChatRequest, fields)
+    if isinstance(body.tool_choice, dict) and body.tool_choice.get("type") == "allowed_tools":
+        allowed = parse(AllowedTools, body.tool_choice.get("allowed_tools", {}), "tool_choice.allowed_tools")
+        tools = {parse(Tool, tool, f"tools.{i}").function.name: tool for i, tool in enumerate(body.tools or ())}
+        names = {tool.function.name for tool in allowed.tools}
+        if unknown := names - tools.keys():
+            raise bad_field("tool_choice", f"{short_repr(min(unknown))} is not among the tools")
+        body.tools, body.tool_choice = [tool for name, tool in tools.items() if name in names] or None, allowed.mode
+    return body
 
 
 async def chat_completions(frontend: Frontend, request: Request) -> Response:

@@ -108,8 +108,13 @@ def _stop_at_first_invalid_item(schema: Any) -> None:
             _stop_at_first_invalid_item(part)
 
 
+def _whole_as_int(value: Any) -> Any:
+    """Return 4 for 4.0, which JSON Schema counts as an integer too. A field of the type float takes both."""
+    return int(value) if type(value) is float and value.is_integer() and abs(value) <= 2**53 else value
+
+
 class RequestModel(BaseModel):
-    """The base class of the JSON objects in requests. A null value selects the field's default.
+    """The base class of the JSON objects in requests. A null value selects the field's default, and 4.0 counts as 4.
 
     Unknown fields are dropped. `ignored_fields` says which of them a route refuses.
     """
@@ -130,7 +135,7 @@ class RequestModel(BaseModel):
             return data
         if len(data) > MAX_FIELDS:
             raise ValueError(f"it {_too_many_fields(data)}")
-        present = {name: value for name, value in data.items() if value is not None}
+        present = {name: _whole_as_int(value) for name, value in data.items() if value is not None}
         for name in sorted(present.keys() - cls.model_fields.keys()) if cls.asks_for_output else ():
             if (name in CHANGE_OUTPUT or name.startswith("return_")) and (value := present.pop(name)):
                 raise ValueError(f"{name} is not supported by the Megatron engine (got {short_repr(value)})")
@@ -231,7 +236,8 @@ class SamplingFields(RequestModel):
 
     @model_validator(mode="after")
     def _keep_stop(self) -> Self:
-        self.no_stop_trim |= self.include_stop_str_in_output  # These are SGLang's and vLLM's names.
+        if self.include_stop_str_in_output:  # This is vLLM's name, and the other is SGLang's.
+            self.no_stop_trim = True
         return self
 
     @functools.cached_property

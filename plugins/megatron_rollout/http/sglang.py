@@ -107,8 +107,9 @@ async def _read_prompts(
     size, samples = CallSize(frontend.max_call_bytes), 0
     loaded_prompts = []
     async for i, (params, asked) in in_turns(enumerate(_per_prompt(body, prompt_names))):
-        _refuse_other_params(params or {})
-        _check_placement(body, asked.sampling_params)
+        if i == 0 or isinstance(body.get("sampling_params"), list):  # Otherwise all prompts share the same object.
+            _refuse_other_params(params or {})
+            _check_placement(body, asked.sampling_params)
         if (n := asked.sampling_params.n) > (limit := frontend.max_samples_per_call):
             raise bad_field("sampling_params.n", f"{n} is more than the {limit} samples of one call")
         samples += n
@@ -128,11 +129,14 @@ async def _read_prompts(
 async def generate(frontend: Frontend, request: Request) -> Response:
     """Handle `/generate`. The response is a list for a batch or for n > 1, and a single object otherwise."""
     body = await frontend.json(request)
-    refuse_other_fields(body, field_names(GenerateRequest, PromptFields).union(_MISPLACED), "/generate")
     call = parse(GenerateRequest, body)
+    implemented = field_names(GenerateRequest, PromptFields).union(_MISPLACED)
+    if call.text is None and call.input_ids is None:  # Name an unsupported kind of prompt, such as `input_embeds`.
+        refuse_other_fields(body, implemented, "/generate")
     param, prompts, listed = await _prompts(call)
     if len(prompts) > (limit := frontend.max_samples_per_call):
         raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
+    refuse_other_fields(body, implemented, "/generate", prompts=len(prompts))
     call_id, names = _request_ids(call.rid, len(prompts))
     loaded_prompts = await _read_prompts(frontend, body, param, prompts, listed)
     own_seeds = isinstance(body.get("sampling_params"), list)

@@ -164,4 +164,6 @@ def _chosen_tool(schemas: Mapping[str, Mapping[str, Any]], choice: Any) -> dict[
             if name not in schemas:
                 raise bad_field("tool_choice", f"{short_repr(name)} is not among the tools")
             return {name: schemas[name]}
-    raise bad_field("tool_choice", f"must be auto, none, required or one function, got {short_repr(choice)}")
+    raise bad_field(
+        "tool_choice", f"must be auto, none, required, one function or allowed_tools, got {short_repr(choice)}"
+    )

@@ -6,6 +6,7 @@ import math
 
 import openai
 import pytest
+from chat_model import chat_tokenizer
 from frontend_support import FakeEngine, byte_level_tokenizer, draw, served
 from tokenizers.processors import TemplateProcessing
 
@@ -293,7 +294,7 @@ BAD = [
     ({"n": 0}, "n: input should be greater than or equal to 1, got 0"),
     ({"n": 5000}, "n: 1 prompts times n=5000 are more than the 4096"),
     ({"seed": 1 << 64}, "seed: input should be a valid integer, got 1.8446744073709552e"),
-    ({"stop": [""]}, "stop strings must not be empty"),
+    ({"top_k": 2.5}, "top_k: input should be a valid integer, got 2.5"),
     ({"logit_bias": {"1": 101}}, r"logit_bias must map token ids to numbers in \[-100, 100\], got 1: 101"),
     ({"frequency_penalty": 3}, r"frequency_penalty must be in \[-2, 2\], got 3"),
     ({"repetition_penalty": 0}, "repetition_penalty must be a finite number > 0, got 0"),
@@ -325,7 +326,19 @@ def test_bad_completions_are_rejected_in_one_line(cell, body, message):
     assert "\n" not in error.value.body["message"]
 
 
+def tool(name):
+    return {"type": "function", "function": {"name": name}}
+
+
+def allowed(mode, *names):
+    return {"type": "allowed_tools", "allowed_tools": {"mode": mode, "tools": list(map(tool, names))}}
+
+
 CHAT_BAD = [
+    ({"tools": [tool("f")], "tool_choice": allowed("auto", "g")}, "tool_choice: 'g' is not among the tools"),
+    ({"tools": [tool("f")], "tool_choice": allowed("required")}, "tool_choice: 'required' needs tools"),
+    ({"tool_choice": allowed("all")}, "tool_choice.allowed_tools: mode: input should be 'auto' or 'required'"),
+    ({"function_call": {"name": "f"}}, "function_call: input should be 'none' or 'auto'"),
     ({"messages": []}, "messages: is required"),
     ({"messages": [{"content": "x"}]}, "messages.0.role: is required"),
     ({"messages": [{"role": "user", "content": 5}]}, "messages.0.content: must be a string or a list of parts, got 5"),
@@ -336,7 +349,7 @@ CHAT_BAD = [
     ({"top_logprobs": 2}, "top_logprobs: needs logprobs to be true"),
     ({"response_format": {"type": "structural_tag"}}, "response_format.type: input should be 'text', 'json_object' or"),
     ({"tool_choice": "required"}, "tool_choice: 'required' needs tools"),
-    ({"tool_choice": "any"}, "tool_choice: must be auto, none, required or one function, got 'any'"),
+    ({"tool_choice": "any"}, "tool_choice: must be auto, none, required, one function or allowed_tools, got 'any'"),
     ({"tool_choice": {"type": "function", "function": {"name": "f"}}}, "tool_choice: 'f' is not among the tools"),
     ({"chat_template_kwargs": {"tokenize": False}}, "chat_template_kwargs: tokenize may not be set"),
     (
@@ -354,6 +367,26 @@ def test_bad_chats_are_rejected_in_one_line(cell, body, message):
     _, client = cell
     with pytest.raises(openai.BadRequestError, match=message):
         client.chat.completions.create(model="m", messages=[{"role": "user", "content": "hi"}], extra_body=body)
+
+
+def test_other_spellings_of_a_chat_give_the_same_request():
+    engine = FakeEngine(
+        chat_tokenizer(template="{{ tools | map(attribute='function.name') | join }}{{ messages[0].content }}")
+    )
+    engine.check_grammar = lambda sampling: None
+    tools = list(map(tool, "fgh"))
+    with served(engine) as handle, client_of(handle) as client:
+
+        def submitted(**fields):
+            body = {"seed": 1, "max_tokens": 4} | fields
+            client.chat.completions.create(model="m", messages=[{"role": "user", "content": "hi"}], extra_body=body)
+            return engine.submitted[-1].prompt_ids, engine.submitted[-1].sampling
+
+        assert submitted(top_k=20.0, max_tokens=4.0, stop="", function_call="none") == submitted(top_k=20)
+        assert submitted(stop=["", "a"], temperature=2.0) == submitted(stop="a", temperature=2)
+        for mode in ("auto", "required"):
+            some = submitted(tools=tools, tool_choice=allowed(mode, "h", "f"))
+            assert some == submitted(tools=tools[::2], tool_choice=mode) != submitted(tools=tools, tool_choice=mode)
 
 
 def test_prompt_as_long_as_the_context_gets_one_token(cell):

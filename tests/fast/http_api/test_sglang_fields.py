@@ -2,11 +2,13 @@
 
 import json
 from pathlib import Path
+from unittest import mock
 
 import httpx
 import pytest
 from frontend_support import FakeEngine, served
 
+from megatron_rollout.http import sglang
 from megatron_rollout.http.ignored_fields import HARMLESS
 
 DEFAULTS = json.loads(Path(__file__).with_name("sglang_requests.json").read_text())
@@ -111,3 +113,19 @@ def test_a_salt_is_a_string(post, route, name):
     for value, status in (("a", 200), (["a"], 200), ([None], 200), (7, 400), ({"a": 1}, 400), ([["a"]], 400)):
         reply = post(route, prompt | {name: value})
         assert reply.status_code == status and (status == 200 or f"{name}: must be a string" in reply.text)
+
+
+def test_a_batchs_shared_fields_are_checked_once_and_only_a_list_of_its_length_is_per_prompt():
+    with served(FakeEngine()) as handle, httpx.Client(base_url=handle.url) as client:
+
+        def status(params, **fields):
+            return client.post(
+                "/generate", json={"input_ids": [[5]] * 3, "sampling_params": params} | fields
+            ).status_code
+
+        short = {"max_new_tokens": 1}
+        with mock.patch.object(sglang, "_refuse_other_params", wraps=sglang._refuse_other_params) as check:
+            assert status(short, lora_id=[None] * 3) == 200 and check.call_count == 1
+        assert status(short, lora_id=[None] * 4) == status(short | {"return_x": [0] * 3}) == 400
+        assert status([short, short, short | {"typo": 1}]) == status(short, no_stop_trim=True) == 400
+        assert status({"max_new_tokens": 1.0, "top_k": 20.0}) == 200
