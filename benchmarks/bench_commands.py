@@ -109,10 +109,10 @@ def cases(work: Path, quick: bool) -> Iterator[tuple[str, Timer]]:
         slime = dict(python=python, paths=(ROOT / "tests/hosts/support/site",))
         job = f"m=__import__('tests.chaos.testbed.job',fromlist='*');d=m.make_job(m.Path('{work}/job'))"
         _run(f"-c {job};(d/'options').write_text('\\t'.join(m.options(d)))", ROOT, **slime)
-        script = f"-m trainer_hooks.slime {os.environ['SLIME_ROOT']}/train.py {(work / 'job/options').read_text()}"
-        yield "dry run, new", _cpu(f"{script} --dry-run --run-dir {work}/new", **slime)
+        script = f"--dry-run {os.environ['SLIME_ROOT']}/train.py {(work / 'job/options').read_text()}"
+        yield "dry run, new", _cpu(f"-m trainer_hooks.slime --run-dir {work}/new {script}", **slime)
         large = _write_run(work / "slime", kind=_SlimeRun, **_RUNS["large"])
-        yield "dry run, large", _cpu(f"{script} --dry-run --run-dir {large}", **slime)
+        yield "dry run, large", _cpu(f"-m trainer_hooks.slime --run-dir {large} {script}", **slime)
 
 
 def main() -> None:

@@ -131,7 +131,11 @@ class Image:
         job.directory.mkdir(parents=True)
         program = ["-m", f"trainer_hooks.{self.framework}"] if job.plugin else []
         command = [sys.executable, "-m", "benchmarks.image.private_ray", "node", str(job.directory), str(job.gpus)]
-        command += [*program, str(self.script), *self._options(job)]
+        options = self._options(job)
+        if "--run-dir" in options:  # It stands before the script.
+            place = options.index("--run-dir")
+            program += [options.pop(place), options.pop(place)]
+        command += [*program, str(self.script), *options]
         environment, began = self._environment(job), time.monotonic()
         _say(job, "started" + f" with its {job.gpus} GPUs shared as one" * self.shares_a_gpu(job))
         with (job.directory / "driver.log").open("w") as log:

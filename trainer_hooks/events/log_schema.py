@@ -177,12 +177,12 @@ KINDS: dict[str, Kind] = {
     "loaded": Kind(
         "The cells of a role have started in slime or Miles, from the training checkpoint of `rollout_id` (null: from "
         'none). identity: the one that it carries ("": none; null: unreadable). saves_as: the identity that this driver '
-        "gives its own checkpoints. load_options: those that the user has given for this role. save: the "
-        "directory of its checkpoints. positions: that of the dataset positions. exports: its --save-hf. "
+        "gives its own checkpoints. load_options: those of the command line. directory: that of the run. save: "
+        "that of the role's checkpoints. positions: that of the dataset positions. exports: its --save-hf. "
         "retains: in release 1898d3d, its [--save-retain-interval, --save-interval]. options: a digest of the "
         "launcher's command line. num_rollout: how many rollouts the run plans.",
         {"role": str, "rollout_id": (int, None), "identity": (str, None), "saves_as": str},
-        dict.fromkeys(("save", "positions", "exports", "options"), str)
+        dict.fromkeys(("save", "directory", "positions", "exports", "options"), str)
         | {"load_options": dict, "retains": list, "num_rollout": int},
         durable=True,
     ),

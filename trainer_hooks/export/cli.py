@@ -19,9 +19,10 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.export import built_in, framework, lora
 from trainer_hooks.export.writing import check_new, new_directory
 from trainer_hooks.failures import reject
-from trainer_hooks.frameworks.checkpoints.branches import resolve
+from trainer_hooks.frameworks.checkpoints.identity import identity_in
+from trainer_hooks.runs.directory import resolve
+from trainer_hooks.runs.folders import BUILT_IN_MARK
 from trainer_hooks.stop import STOPPED
-from trainer_hooks.trainer.origin import checkpoints_at
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -53,16 +54,10 @@ def export(point: RunPoint, directory: Path, base_model: str | None = None) -> s
     """Export a checkpoint into a new directory, and return a sentence about it."""
     directory = directory.resolve()
     check_new(directory)
-    if of_built_in := checkpoints_at(point.directory):
-        rollout = max(of_built_in) if point.rollout is None else point.rollout
-        if rollout not in of_built_in:
-            raise ValueError(
-                f"{point}: the run has only the checkpoints of the rollouts {list(of_built_in)}; choose one"
-            )
-        checkpoint, write = of_built_in[rollout], built_in.export_model
-    else:
-        checkpoint = resolve(point)["actor"].path
-        write = lora.export_adapter if (checkpoint / lora.FOLDER).exists() else framework.export_model
+    checkpoint = resolve(point, identity_in).folders["actor"]
+    write = lora.export_adapter if (checkpoint / lora.FOLDER).exists() else framework.export_model
+    if (checkpoint / BUILT_IN_MARK).exists():
+        write = built_in.export_model
     with new_directory(directory) as partial:
         summary = write(checkpoint, base_model, partial)
     return f"Exported {checkpoint} to {directory}: {summary}."

@@ -12,8 +12,8 @@ from safetensors.torch import load_file, save_file
 from megatron_rollout.model.checkpoint import HFReader
 from trainer_hooks.export.writing import checked, open_base
 from trainer_hooks.frameworks.checkpoints.adapters import PEFT_PREFIX, read_manifest
-from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
 from trainer_hooks.frameworks.checkpoints.same_model import config_settings
+from trainer_hooks.runs.folders import ADAPTER_MARK
 
 #: The folder of a checkpoint into which the framework writes the adapter.
 FOLDER = "adapter"

@@ -343,6 +343,7 @@ class Checkpoints:
             "shards": shards(self.args),
             "options": self._options,
             "origin": self.args.origin,
+            "parent": self.args.parent,
             "rollout_id": end.rollout_id,
             "version": self.actor.version,
             "data": end.data_position,

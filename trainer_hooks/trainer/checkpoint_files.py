@@ -24,6 +24,7 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
 from trainer_hooks.events.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.events.log import iter_events
 from trainer_hooks.migrations.built_in import migrate_data_position, migrate_rank_state, migrate_run_state
+from trainer_hooks.runs.folders import numbered
 from trainer_hooks.runs.schedule import check_schedule
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.options import build_parser, training_dtype
@@ -48,8 +49,7 @@ def save_directory(args: argparse.Namespace) -> Path:
 
 def complete(directory: Path) -> list[Path]:
     """List the complete checkpoints in `directory`, oldest first."""
-    found = (path.parent for path in directory.glob(f"rollout-*/{STATE}"))
-    return sorted(path for path in found if path.name.removeprefix("rollout-").isdecimal())
+    return [path for path in reversed(numbered(directory).values()) if (path / STATE).exists()]
 
 
 def checkpoint_of(directory: Path, rollout_id: int) -> Path:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from megatron_rollout.model.checkpoint import INDEX
 from megatron_rollout.runtime.directories import claim, write_atomically
+from trainer_hooks.runs.directory import RunDirectory
 from trainer_hooks.trainer.checkpoint_files import goes_on, loaded_state
-from trainer_hooks.trainer.origin import StoredRun
 
 #: This file names the run that exports here. Release 0.7.0 listed several, of which the last has exported.
 _OWNERS = ".runs"
@@ -35,7 +35,7 @@ def _whose_export(args: argparse.Namespace) -> str:
         return "an export that does not name its run"
     if not goes_on(args) or file.read_text().split()[-1:] != [(state := loaded_state(args))["run"]]:
         return "the export of another run"
-    exported = StoredRun.read(args.output_dir).finished
+    exported = RunDirectory(args.output_dir).finished
     if state["rollout_id"] + 1 < exported >= args.num_rollout:
         return f"this run's export after {exported} rollouts, which an earlier checkpoint must not replace"
     return ""

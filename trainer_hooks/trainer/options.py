@@ -265,7 +265,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     if not args.given & {"rollout_backend", "rollout_external_engine_addrs"}:
         args.rollout_backend = "megatron"
     args.output_dir = directory(args.output_dir)
-    args.from_rollout = args.origin = None  # See `choose_start`.
+    args.from_rollout = args.origin = args.parent = None  # See `choose_start`.
     args.task_defaults = {"grpo": RECIPE, "ppo": PPO_RECIPE}  # A checkpoint replaces them with its own.
     args.use_critic = args.use_critic or args.advantage_estimator == "ppo"
     for name in (*(f"rollout_{n}" for n in _LAYOUT[:2]), *(f"critic_{n}" for n in _LAYOUT)):

@@ -14,6 +14,7 @@ import contextlib
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,10 +36,14 @@ def main() -> None:
     parser.add_argument("--trainer-cell-size", type=int, default=1)
     parser.add_argument("--node-gpus", type=int, help="with --rollout-python, if --rollout-num-gpus exceeds two")
     parser.add_argument("--rollout-python")
+    parser.add_argument("--run-dir", help="it goes before the script, and so do the options after `--`")
     parser.add_argument("--servers", action="store_true")
     parser.add_argument("--no-launcher", action="store_true", help="run the script directly")
     parser.add_argument("--script", default="train.py", help="the training script in the framework's checkout")
-    args, more = parser.parse_known_args()
+    words = sys.argv[1:]
+    end = words.index("--") if "--" in words else len(words)
+    args, more = parser.parse_known_args(words[:end])
+    launcher = [f"trainer_hooks.{FRAMEWORK}", *(["--run-dir", args.run_dir] if args.run_dir else []), *words[end + 1 :]]
     job, gpus = args.directory.resolve(), max(1, args.num_trainer_cells) * args.trainer_cell_size
     if not job.exists():
         make_job(job, rollouts=args.num_rollout)
@@ -47,7 +52,7 @@ def main() -> None:
         more += ["--num-trainer-cells", str(args.num_trainer_cells)]
     script = str(args.checkout / args.script)
     if args.rollout_python is None:
-        on_ray.main(str(gpus), f"trainer_hooks.{FRAMEWORK}", script, *options(job, *more, gpus=gpus))
+        on_ray.main(str(gpus), *launcher, script, *options(job, *more, gpus=gpus))
         return
     with contextlib.ExitStack() as stack:
         if args.servers:
@@ -61,7 +66,7 @@ def main() -> None:
         total = args.node_gpus or total
         live = [*live_options(job, generate), "--num-gpus-per-node", str(total)]
         run_options = options(job, *live, *more, gpus=gpus, generates=True)
-        program = [script] if args.no_launcher else [f"trainer_hooks.{FRAMEWORK}", script]
+        program = [script] if args.no_launcher else [*launcher, script]
         on_ray.main(str(total), *program, *run_options)
 
 

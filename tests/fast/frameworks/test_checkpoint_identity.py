@@ -11,9 +11,9 @@ import torch
 from experiments import Experiment, no_ray, run_baseline, write_checkpoint  # noqa: F401
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.events.log import Event
-from trainer_hooks.frameworks.checkpoints import history, resume
-from trainer_hooks.frameworks.checkpoints.directories import path_of, track
+from trainer_hooks.events.log import EventLog
+from trainer_hooks.frameworks.checkpoints import resume
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
 from trainer_hooks.frameworks.seam.settings import Settings
 
@@ -31,7 +31,7 @@ def test_a_checkpoint_that_another_run_has_overwritten_is_refused(tmp_path, othe
     first = Experiment(tmp_path, "a")
     first.launch(2, killed)
     overwrite(tmp_path, 2) if other == "cells" else run_baseline(first.save, 2)
-    with pytest.raises(ConfigError, match="of rollout 1, belongs to another run, .* None of this run's is left"):
+    with pytest.raises(ConfigError, match="belongs to another run|checkpoints of another run"):
         first.launch(1)
 
 
@@ -50,13 +50,10 @@ def test_a_copy_with_other_file_times_is_loaded(tmp_path, caplog):
     assert run.launch(1) == 2 and run.is_right and run.problems() == [] and "another" not in caplog.text.lower()
 
 
-def test_the_error_names_a_checkpoint_that_is_left(tmp_path):
+def test_a_run_resumes_although_another_has_overwritten_an_earlier_checkpoint_and_the_tracker_file(tmp_path):
     run = Experiment(tmp_path, "a")
     run.launch(3)
     overwrite(tmp_path, 1)
-    with pytest.raises(ConfigError, match="last one there is of rollout 2. To continue from a checkpoint"):
-        run.launch(1)
-    track(run.save, 2)
     assert run.launch(1) == 3 and run.is_right
 
 
@@ -65,7 +62,7 @@ def test_the_checkpoint_that_a_run_began_with_is_refused_once_it_is_replaced(tmp
     run = Experiment(tmp_path, "a", in_place=True)
     assert [run.launch(1, "before"), run.launch(1, "before")] == [2, 2] and run.problems() == []
     overwrite(tmp_path, 2)
-    with pytest.raises(ConfigError, match="belongs to another run"):
+    with pytest.raises(ConfigError, match="it began with the checkpoint of rollout 1"):
         run.launch(1)
 
 
@@ -123,7 +120,7 @@ def test_no_order_of_launches_makes_a_run_load_other_weights(tmp_path, seed):
 
 
 def test_those_orders_and_the_audit_catch_a_launcher_that_trusts_file_times(tmp_path, monkeypatch):
-    monkeypatch.setattr(history, "identity_of", lambda directory, rollout: None)
+    monkeypatch.setattr(resume, "identity_in", lambda folder: None)
     assert any(wrong_resumes(tmp_path / str(seed), seed) for seed in range(12))
 
 
@@ -131,20 +128,25 @@ def test_an_actor_that_has_not_trained_yet_returns_only_to_its_initial_weights(t
     actor = SimpleNamespace(load=str(tmp_path / "actor"), save=str(tmp_path / "actor"), finetune=True)
     critic = SimpleNamespace(save=str(tmp_path / "critic"))
     args = SimpleNamespace(
-        **vars(actor), use_critic=True, num_critic_only_steps=2, critic_load=None, critic_save=critic.save
+        **vars(actor),
+        use_critic=True,
+        num_critic_only_steps=2,
+        critic_load=None,
+        critic_save=critic.save,
+        output_dir=str(tmp_path),
     )
     Settings(critic).checkpoint_identity = "driver"
     write_checkpoint(critic, 0, [])
-    events = [
-        ("loaded", dict(role="actor", rollout_id=None, identity=None, saves_as="driver")),
-        ("accepted", dict(rollout_id=0, samples=["0.0"], roles=["critic"])),
-        ("committed", dict(role="critic", rollout_id=0, step_index=0, samples=["0.0"])),
-    ]
-    events = [Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)]
-    assert resume.History(events).resume_point(args) == 0
+    with EventLog(tmp_path / "events.jsonl") as log:
+        log.append("run_started", run="run", trainer_cells=1, rollout_cells=0, generates=False)
+        log.append("loaded", role="actor", rollout_id=None, identity=None, saves_as="driver")
+        log.append("accepted", rollout_id=0, samples=["0.0"], roles=["critic"])
+        log.append("checkpoint_began", role="critic", rollout_id=0, kept="always")
+    assert resume.choose_start(args, resume.read_run(args)).rollout == 0
     run_baseline(actor.save, 4)
     args.finetune = False  # The framework finds a checkpoint in --load.
-    assert resume.History(events).resume_point(args) is None
+    with pytest.raises(ConfigError):
+        resume.choose_start(args, resume.read_run(args))
 
 
 def test_the_identity_is_read_from_the_legacy_format_and_damage_hides_it(tmp_path, caplog):

@@ -14,13 +14,14 @@ from saving_runs import Killed, Script
 from torch.distributed import checkpoint as distributed
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, track
-from trainer_hooks.frameworks.checkpoints.initial_weights import parse_with_initial_weights
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume, prepare_without_cells
+from trainer_hooks.frameworks.launcher.origin import parse_with_origin
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.options.rope import use_rope_scaling
 from trainer_hooks.frameworks.seam.adapter import use_adapter
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import TRACKER
 
 SIZES = dict(
     model_type="llama", num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=2, vocab_size=8
@@ -71,7 +72,7 @@ def test_an_empty_last_load_does_not_hide_the_initial_weights(directories, monke
     def parse():
         return parse_into_scratch(lambda: fake_framework.validate_args(args)[1])
 
-    assert parse_with_initial_weights(parse) == loaded
+    assert parse_with_origin(parse) == loaded
 
 
 def test_a_start_over_beside_one_roles_checkpoint_returns_to_those_weights(directories, tmp_path, monkeypatch):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from saving_runs import Script, abandoned, weights_in
+from saving_runs import Script, weights_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints import adapters, resume
@@ -78,14 +78,13 @@ def test_a_resume_names_a_purged_file(tmp_path, name):
 
 
 @pytest.mark.parametrize(("damage", "name"), [(cut, SHARD), (os.unlink, MARK), (cut, OF_POSITION[0])])
-def test_the_rollback_that_the_error_offers_works(tmp_path, damage, name):
+def test_a_new_run_can_begin_before_the_damage(tmp_path, damage, name):
     script = saved_run(tmp_path)
     damage(tmp_path / "save" / name)
-    with pytest.raises(ConfigError, match="iter_0000003|_dict_3.pt") as refusal:
+    with pytest.raises(ConfigError, match="(iter_0000003|_dict_3.pt).* (new run|To continue from a checkpoint)"):
         script.run_in_cells(1)
-    assert "add --ckpt-step 1." in str(refusal.value)
+    script.options |= dict(output_dir=f"{tmp_path}/new", save=f"{tmp_path}/new/save")
     script.run_in_cells(2, "--ckpt-step 1")
-    assert list(abandoned(tmp_path / "save")) == [3] * (name != MARK), "the rest of its copy may still arrive"
     assert script.trainers["actor"].weights[:4] == weights_in(tmp_path / "save", 1)
 
 

@@ -12,9 +12,10 @@ from saving_runs import Killed, Script, rollouts_in
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.directories import lock
 from trainer_hooks.frameworks.checkpoints import destinations
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, track
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.resume import prepare_without_cells
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.runs.folders import TRACKER
 
 OTHERS = "has the checkpoints of another run, which this launch would overwrite. Pass a new --save"
 OTHERS_EXPORT = "which this run has not exported. Pass a new --save-hf"
@@ -65,7 +66,7 @@ def test_a_launch_may_save_where_it_loads_but_not_go_back_there(tmp_path, cells,
     first = Script(tmp_path, num_trainer_cells=cells, use_critic=use_critic)
     launch(first, 4)
     second, before = second_run(first, tmp_path, load=first.options["save"]), files(tmp_path)
-    with pytest.raises(ConfigError, match="has a complete checkpoint of rollout 3, and no launch goes back in place"):
+    with pytest.raises(ConfigError, match="iter_0000003 is complete, and no launch goes back in place"):
         launch(second, 2, more)
     assert files(tmp_path) == before
     launch(second, 2)

@@ -8,9 +8,10 @@ from saving_runs import Script, rollouts_in, weights_in
 
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.frameworks.checkpoints.directories import is_complete, tracked
+from trainer_hooks.frameworks.checkpoints.directories import is_complete
 from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.seam.settings import SETTINGS
+from trainer_hooks.runs.folders import tracked
 
 
 class SmallDisk(Script):

@@ -72,29 +72,31 @@ def test_another_runs_checkpoints_in_save_refuse_the_resume(tmp_path, load):
     script.run_alone(6)
     script.options["load"] = f"{tmp_path}/{load}"
     before = files(tmp_path)
-    with pytest.raises(ConfigError, match=f"--save {tmp_path}/second, of rollout 7, belongs to another run"):
+    with pytest.raises(ConfigError, match=f"--save {tmp_path}/second has the checkpoints of another run"):
         script.run_in_cells(2)
     assert files(tmp_path) == before
 
 
-def test_a_run_that_an_earlier_release_began_before_the_last_checkpoint_in_its_save_resumes(tmp_path):
+def test_a_run_that_an_earlier_release_began_before_the_last_checkpoint_in_its_save_waits_for_room(tmp_path):
     script = Script(tmp_path)
     script.run_alone(8)
     with going_back_in_place():
         script.run_in_cells(1, "--ckpt-step 3")
+    with pytest.raises(ConfigError, match="iter_0000007 is complete, and no launch goes back in place"):
+        script.run_in_cells(2, "--ckpt-step 3")
+    for rollout in (5, 7):
+        path_of(tmp_path / "save", rollout).rename(path_of(tmp_path, rollout))
     script.run_in_cells(2, "--ckpt-step 3")
-    assert script.trainers["actor"].loaded == 3 and sorted(abandoned(tmp_path / "save")) == [5, 7]
+    assert script.trainers["actor"].loaded == 3
 
 
-def test_an_older_backup_in_save_is_refused_until_the_user_chooses(tmp_path):
+def test_an_older_backup_in_save_does_not_roll_the_run_back(tmp_path):
     script = Script(tmp_path)
     script.run_in_cells(4)
     shutil.copytree(tmp_path / "save", tmp_path / "backup")
     script.run_in_cells(2)
     script.options |= dict(load=f"{tmp_path}/backup", save=f"{tmp_path}/backup")
-    with pytest.raises(ConfigError, match=f"has saved {tmp_path}/save/iter_0000005, .* add --ckpt-step 3"):
-        script.run_in_cells(0)
-    script.run_in_cells(0, f"--load {tmp_path}/save")
+    script.run_in_cells(0)
     assert script.trainers["actor"].loaded == 5
 
 
@@ -167,7 +169,8 @@ def test_a_checkpoint_that_only_one_role_has_completed_is_not_deleted_as_the_pre
         script.run_in_cells(2)  # Only the actor saves rollout 3.
     script.options |= dict(save_interval=6, save_retain_interval=6)
     script.run_in_cells(4)
-    assert (rollouts_in(tmp_path / "save"), rollouts_in(tmp_path / "save_critic")) == ([1, 3, 5], [5])
+    assert (rollouts_in(tmp_path / "save"), rollouts_in(tmp_path / "save_critic")) == ([1, 5], [5])
+    assert list(abandoned(tmp_path / "save")) == [3]
 
 
 def test_a_save_waits_for_the_deletion_of_its_directory(tmp_path, monkeypatch):

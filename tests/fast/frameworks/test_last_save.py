@@ -164,9 +164,8 @@ def test_a_run_can_restart_if_it_has_a_checkpoint_or_could_save_one(
     monkeypatch, tmp_path, changes, can_save, checkpoint
 ):
     calls = start_groups(monkeypatch, **changes)
-    (tmp_path / "events.jsonl").touch()
-    last_save.live_groups["actor"].run.log = SimpleNamespace(path=tmp_path / "events.jsonl")
-    monkeypatch.setattr(live_groups.History, "resume_point", lambda *_: checkpoint)
+    last_save.live_groups["actor"].args.output_dir = tmp_path
+    monkeypatch.setattr(live_groups, "find_start", lambda *_: SimpleNamespace(resumes=checkpoint is not None))
     assert live_groups.can_restart() == (can_save or checkpoint is not None) and calls == []
 
 

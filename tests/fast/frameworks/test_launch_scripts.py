@@ -53,7 +53,14 @@ def test_a_script_can_handle_the_failure_of_its_job(run_script):
     assert run_script(text, 2).seen == 2
 
 
-def test_options_before_the_script_end_the_jobs_command(run_script):
+def test_options_before_the_script_stand_before_the_jobs_script(run_script):
     text = "try: commands.execute_train()\nexcept subprocess.CalledProcessError as error: commands.seen = error.cmd[-1]"
     job = run_script(text, 2, ["--no-load-optim", "--run-dir", "run"], ["--", "--lr", "1"]).seen
-    assert job.endswith("train.py --run-dir run --lr 1 --no-load-optim --run-dir run")
+    assert job.endswith("trainer_hooks.slime --lr 1 --no-load-optim --run-dir run train.py")
+
+
+@pytest.mark.parametrize("words", [["--run-dir", "run"], ["--", "--from=run"]])
+def test_the_runs_directories_are_refused_after_the_script(run_script, capsys, words):
+    with pytest.raises(SystemExit, match="2"):
+        run_script("commands.execute_train()", 0, [], words)
+    assert capsys.readouterr().err.endswith("; put it before that name\n")

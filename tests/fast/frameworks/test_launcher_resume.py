@@ -19,14 +19,14 @@ from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.events.log import Event, EventLog, read_events
-from trainer_hooks.frameworks.checkpoints import history, refusals, resume
-from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.events.log import EventLog, read_events
+from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.driver import run as host_run
 from trainer_hooks.frameworks.restart import relaunch
 from trainer_hooks.frameworks.restart.losses import fatal_loss
+from trainer_hooks.frameworks.seam.settings import training_roles
 from trainer_hooks.frameworks.servers.losses import UpdateKeepsFailing
 
 LOSS = NoLiveCells("no cell is left")
@@ -53,11 +53,12 @@ def drive(args, rollouts):
         log.append("quorum", role="actor", quorum_id=quorum, members=[[0, 1]])
         for rollout in rollouts:
             samples = [f"{rollout}.0"]
-            log.append("accepted", rollout_id=rollout, samples=samples, roles=["actor"])
-            attempt = run.arbiter.begin(Step("actor", rollout, 0), quorum, [0])
-            log.append("trained", **attempt.to_dict(), cell=0, samples=samples)
-            run.arbiter.decide(attempt, {0: ""})
-            log.append("committed", **attempt.to_dict(), samples=samples)
+            log.append("accepted", rollout_id=rollout, samples=samples, roles=list(training_roles(args, rollout)))
+            for role in training_roles(args, rollout):
+                attempt = run.arbiter.begin(Step(role, rollout, 0), quorum, [0])
+                log.append("trained", **attempt.to_dict(), cell=0, samples=samples)
+                run.arbiter.decide(attempt, {0: ""})
+                log.append("committed", **attempt.to_dict(), samples=samples)
     return log.path
 
 
@@ -77,8 +78,7 @@ def critic(args, tmp_path, monkeypatch):
     vars(args).update(use_critic=True, num_critic_only_steps=0, ref_load="initial", ref_ckpt_step=None)
     (tmp_path / "critic").mkdir()
     critic = SimpleNamespace(**vars(args) | {"save": str(tmp_path / "critic")})
-    for module in (resume, history, refusals):
-        monkeypatch.setattr(module, "options_by_role", lambda args: {"actor": copy(args), "critic": copy(critic)})
+    monkeypatch.setattr(resume, "options_by_role", lambda args: {"actor": copy(args), "critic": copy(critic)})
     return critic
 
 
@@ -140,8 +140,7 @@ def test_a_critic_does_not_resume_from_the_actors_checkpoint(args, critic):
     drive(args, (0, 1))
     save(args, 1)
     critic.load, critic.finetune = args.save, False
-    with pytest.raises(ConfigError, match="no checkpoint of the same rollout"):
-        prepare_resume(args)
+    assert not prepare_resume(args) and (loaded(args, "actor"), loaded(critic, "critic")) == ("initial", "initial")
 
 
 def test_a_reduced_run_grows_only_after_both_roles_have_saved_synchronously(args):
@@ -179,7 +178,7 @@ def test_the_same_output_directory_loads_the_whole_checkpoint(args):
 def test_another_runs_checkpoint_is_not_loaded(args, rollout, mtime):
     before = (path := drive(args, (0, 1, 2))).read_bytes()
     save(args, rollout, mtime)
-    with pytest.raises(ConfigError, match="no checkpoint of this run.*To start over, pass a new --output-dir"):
+    with pytest.raises(ConfigError, match="has the checkpoints of another run.* Pass a new --save"):
         prepare_resume(args)
     assert path.read_bytes() == before
 
@@ -198,12 +197,13 @@ def test_a_run_that_branches_off_another_resumes_from_its_own_history(
     args, tmp_path, parent, ckpt_step, rollouts, own, expected
 ):
     (tmp_path / "parent").mkdir()
-    args.load, args.ckpt_step, args.finetune = str(tmp_path / "parent"), ckpt_step, False
+    vars(args).update(load=str(tmp_path / "parent"), ckpt_step=ckpt_step, finetune=False, start_rollout_id=None)
     for rollout, mtime in parent.items():
         save(SimpleNamespace(save=args.load), rollout, mtime)
     for rollout in own:
         save(args, rollout)
-    assert resume.History(read_events(drive(args, rollouts))).resume_point(args) == expected
+    drive(args, rollouts)
+    assert resume.find_start(args, resume.read_run(args)).rollout == expected
 
 
 def test_a_job_that_is_requeued_before_its_first_checkpoint_starts_over(args, tmp_path, caplog):
@@ -239,7 +239,7 @@ def test_a_torn_checkpoint_is_passed_over_for_the_previous_one(args, keeps_metad
 def test_a_run_whose_checkpoints_are_out_of_sight_does_not_start_over(args):
     with EventLog(path := drive(args, (0, 1))) as log:
         log.append("checkpoint", checkpoint="iter_0000001", steps={"actor": (1, 0)}, version=0)
-    with pytest.raises(ConfigError, match="should have a checkpoint, but --save .* shows none"):
+    with pytest.raises(ConfigError, match="iter_0000001 is missing"):
         prepare_resume(args)
     assert path.exists()
 
@@ -247,25 +247,27 @@ def test_a_run_whose_checkpoints_are_out_of_sight_does_not_start_over(args):
 def test_a_run_whose_log_lacks_all_steps_of_its_checkpoint_does_not_start_over(args):
     host_run.Run(args.output_dir, 1, False, ()).log.close()
     save(args, 1)
-    with pytest.raises(ConfigError, match="the log ends before rollout 1"):
+    with pytest.raises(ConfigError, match="has the checkpoints of another run.* To continue from them, pass --load"):
         prepare_resume(args)
 
 
 def test_a_checkpoint_counts_if_a_role_trains_fewer_samples_than_were_accepted(args):
     def covered(*later):
-        step = dict(role="actor", rollout_id=0, step_index=0, samples=["0.0"])
-        events = [
-            ("accepted", dict(rollout_id=0, samples=["0.0", "0.1"], roles=["actor"])),
-            ("committed", step),
-            *later,
-        ]
-        return History(Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)).saved(args.save)
+        (log := Path(args.output_dir, "events.jsonl")).unlink(missing_ok=True)
+        with EventLog(drive(args, [0])) as written:
+            step = next(event.fields for event in read_events(log) if event.kind == "committed") | {"rollout_id": 1}
+            written.append("accepted", rollout_id=1, samples=["1.0", "1.1"], roles=["actor"])
+            written.append("committed", **step | {"samples": ["1.0"]})
+            for kind, fields in later:
+                written.append(kind, **step | fields if kind == "committed" else fields)
+        return resume.find_start(args, resume.read_run(args)).rollout
 
-    save(args, 0)
-    assert covered() == set()  # The log may lack a second step.
-    assert covered(("checkpoint", dict(steps={"actor": [0, 0], "critic": None}))) == {0}
-    assert covered(("committed", dict(role="actor", rollout_id=0, step_index=1, samples=[], skipped=["0.1"]))) == {0}
-    assert covered(("accepted", dict(rollout_id=1, samples=["1.0"], roles=["actor"]))) == {0}
+    save(args, 1)
+    assert covered() is None  # The log may lack a second step.
+    assert covered(("checkpoint", dict(checkpoint="iter_0000001", steps={"actor": [1, 0]}, version=0))) == 1
+    assert covered(("checkpoint_began", dict(role="actor", rollout_id=1, kept="always"))) == 1
+    assert covered(("committed", dict(step_index=1, samples=[], skipped=["1.1"]))) == 1
+    assert covered(("accepted", dict(rollout_id=2, samples=["2.0"], roles=["actor"]))) == 1
 
 
 def test_an_active_run_is_not_resumed(args):
@@ -360,7 +362,7 @@ def test_exclusions_outlive_a_restart_until_an_operator_lifts_them(args):
         log.append("cell_resumed", **cell, places=[("a", 0)])
     run = host_run.Run(args.output_dir, 1, False, ())
     with run.log:
-        assert run.history.excluded_gpus == {("b", 1)}
+        assert run.history.ledger.excluded_gpus == {("b", 1)}
 
 
 @pytest.mark.parametrize("is_head", [False, True])

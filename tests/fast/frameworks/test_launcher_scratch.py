@@ -15,10 +15,10 @@ import pytest
 import yaml
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
 from trainer_hooks.frameworks.seam.adapter import use_adapter
+from trainer_hooks.runs.folders import TRACKER
 
 STORED = Path(__file__).parents[2] / "hosts/stored"
 

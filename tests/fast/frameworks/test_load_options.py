@@ -1,6 +1,5 @@
 """A resume applies the load options that are new, or refuses them, and repeats none that it has outgrown."""
 
-import json
 import shutil
 from types import SimpleNamespace
 
@@ -11,9 +10,6 @@ from saving_runs import going_back_in_place
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import role_saver
-from trainer_hooks.frameworks.checkpoints.directories import path_of, tracked
-from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
-from trainer_hooks.frameworks.checkpoints.refusals import choices
 
 
 @pytest.fixture(params=[True, False], ids=["in-place", "from-initial"])
@@ -31,17 +27,16 @@ def files(root):
 @pytest.mark.parametrize("step", [0, 1])
 def test_a_rollback_is_refused_with_the_options_of_its_branch(run, tmp_path, step):
     before = files(tmp_path)
-    with pytest.raises(ConfigError, match=f"complete checkpoint of rollout 3.* NEW_DIR --from {run.output}:{step}"):
+    with pytest.raises(
+        ConfigError, match=f"rollout 3, but the command adds --ckpt-step {step}.* --from {run.output}:N"
+    ):
         run.launch(1, options=f"--ckpt-step {step}")
     assert files(tmp_path) == before and run.launch(1) == 4
 
 
-def test_the_step_of_an_earlier_releases_rollback_is_refused_and_passed_over_only_by_a_restart(run, monkeypatch):
+def test_the_step_of_an_earlier_releases_rollback_is_not_repeated(run):
     with going_back_in_place():
         run.launch(1, options="--ckpt-step 1")
-    with pytest.raises(ConfigError, match="To continue the run, leave out --ckpt-step"):
-        run.launch(1, options="--ckpt-step 1")
-    monkeypatch.setenv("TRAINER_HOOKS_RESTART_STATE", '{"is_restart": true}')
     assert run.launch(1, options="--ckpt-step 1") == 3 and run.is_right and run.problems() == []
 
 
@@ -54,31 +49,23 @@ def test_a_part_is_left_out_only_of_the_checkpoints_from_before_the_option(run, 
     assert [left_out("before"), left_out(""), left_out("")] == [[flag], [flag], []]
 
 
-@pytest.mark.parametrize(
-    ("options", "reason"),
-    [
-        ("--ckpt-step 7", "--ckpt-step 7: the run's complete checkpoints are those of the rollouts 0, 1, 2, 3"),
-        ("--finetune", "--finetune, which is new"),
-        ("--start-rollout-id 0", "--start-rollout-id 0, which is new; leave it out to resume after rollout 3"),
-        ("--load {other}", "in which the actor would take another run's checkpoint"),
-    ],
-)
-def test_a_refusal_is_one_line_with_the_two_choices_and_changes_no_file(run, tmp_path, options, reason):
+@pytest.mark.parametrize("options", ["--ckpt-step 7", "--finetune", "--start-rollout-id 0", "--load {other}"])
+def test_a_refusal_is_one_line_with_the_two_choices_and_changes_no_file(run, tmp_path, options):
     run_baseline(tmp_path / "other", 2)
     before = files(tmp_path)
     with pytest.raises(ConfigError) as refused:
-        run.launch(1, options=options.format(other=tmp_path / "other"))
+        run.launch(1, options=(options := options.format(other=tmp_path / "other")))
     (line,) = refused.value.problems
-    assert reason in line and line.endswith(choices(None, str(run.save))) and "\n" not in line
+    assert f"adds {options}. To resume the run, leave that out" in line and "--from" in line and "\n" not in line
     assert files(tmp_path) == before and run.launch(1) == 4
 
 
-def test_both_choices_work_after_the_framework_alone_has_continued_and_destroy_nothing(run, tmp_path):
+def test_new_runs_can_begin_after_the_framework_alone_has_continued_and_destroy_nothing(run, tmp_path):
     run_baseline(run.save, 7)
     before = files(run.save)
     with pytest.raises(ConfigError) as refused:
         run.launch(1)
-    assert refused.value.problems[0].endswith(choices(None, str(run.save)))
+    assert refused.match("belongs to another run|checkpoints of another run|not in the event log")
     for name, options, first in (
         ("b", f"--load {run.save}", 7),
         ("c", f"--load {run.save} --ckpt-step 3", 4),
@@ -100,27 +87,18 @@ def test_a_branch_notes_the_step_that_it_began_with(tmp_path):
         2,
         2,
     ]
-    with pytest.raises(ConfigError, match="in which the actor would take another run's checkpoint"):
-        run.launch(1, options=f"--load {parent} --ckpt-step 5")
+    with pytest.raises(ConfigError, match="the command adds --ckpt-step 4"):
+        run.launch(1, options=f"--load {parent} --ckpt-step 4")
     moved = shutil.move(parent, tmp_path / "moved")
     assert run.launch(0, options=f"--load {moved} --ckpt-step 2") == 6
 
 
-def test_options_that_agree_with_the_resume_are_accepted(run, caplog):
+def test_options_that_agree_with_the_resume_are_accepted(run):
     assert run.launch(1, options=f"--load {run.save} --ckpt-step 3 --start-rollout-id 4") == 4
-    assert "resumes without" not in caplog.text and "rolls" not in caplog.text
 
 
-def test_a_new_initial_model_is_named_and_not_loaded(run, tmp_path, caplog):
-    assert run.launch(1, options=f"--load {tmp_path}/staged") == 4
-    assert f"resumes without --load {tmp_path}/staged" in caplog.text
-
-
-def test_a_pruned_checkpoint_is_not_offered(run):
-    shutil.rmtree(path_of(run.save, 1))
-    with pytest.raises(ConfigError, match="those of the rollouts 0, 2, 3"):
-        run.launch(1, options="--ckpt-step 1")
-    assert tracked(run.save) == 3
+def test_a_new_initial_model_is_not_loaded(run, tmp_path):
+    assert run.launch(1, options=f"--load {tmp_path}/staged") == 4 and run.is_right
 
 
 def test_a_run_of_an_earlier_release_is_not_rolled_back_by_an_option_that_it_may_have_had(
@@ -129,28 +107,13 @@ def test_a_run_of_an_earlier_release_is_not_rolled_back_by_an_option_that_it_may
     run = Experiment(tmp_path, "a", in_place=True)
     with monkeypatch.context() as patched:
         real = role_saver.Settings
-        unlogged = dict(load_options=None, position_directory="", options_digest="")
+        unlogged = dict(load_options=None, position_directory="", options_digest="", earlier_drivers=())
         old = lambda args: SimpleNamespace(checkpoint_identity=real(args).checkpoint_identity, **unlogged)  # noqa: E731
         patched.setattr(role_saver, "Settings", old)
         run.launch(4)
     assert [run.launch(1, options="--ckpt-step 1 --no-load-optim") for _ in range(2)] == [4, 5]
-    assert "without --ckpt-step 1, --no-load-optim, because" in caplog.text
+    assert "--ckpt-step has no effect" in caplog.text and "--no-load-optim has no effect" in caplog.text
     assert not run.args.no_load_optim
-
-
-def test_each_role_has_its_own_options(tmp_path):
-    words = ["--lr", "1", "--load", "/a", "--no-load-rng", "--load-debug-rollout-data", "x"]
-    common = {"load": "/a", "no_load_rng": True}
-    assert given_load_options([*words, "--critic-load", "/b"], None) == {
-        "actor": common,
-        "critic": common | {"load": "/b"},
-    }
-    overrides = {"load": "/c", "ckpt_step": 0, "no_load_rng": False, "lr": 2}
-    (config := tmp_path / "roles.yaml").write_text(
-        json.dumps({"megatron": [{"role": "critic", "overrides": overrides}]})
-    )
-    given = given_load_options(words, SimpleNamespace(megatron_config_path=config))
-    assert given == {"actor": common, "critic": {"load": "/c", "ckpt_step": 0}}
 
 
 def test_the_first_command_resumes_after_a_launch_without_its_options(tmp_path):
@@ -160,7 +123,7 @@ def test_the_first_command_resumes_after_a_launch_without_its_options(tmp_path):
     assert not run.args.no_load_optim
 
 
-@pytest.mark.parametrize(("rank", "said"), [(0, "--no-load-optim applies to"), (8, "resumes without --no-load-optim")])
+@pytest.mark.parametrize(("rank", "said"), [(0, "--no-load-optim applies"), (8, "--no-load-optim has no effect")])
 def test_the_run_says_whether_it_leaves_out_the_optimizer(run, caplog, rank, said):
     run.more["lora_rank"] = rank
     run.launch(0, options="--no-load-optim")

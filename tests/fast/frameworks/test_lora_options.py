@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.miles.rules import RULES
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS
 from trainer_hooks.frameworks.seam.adapter import use_adapter
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs import folders
 
 MOMENTS = "adapter/adapter_state/0.distcp"
 
@@ -88,14 +89,14 @@ def test_a_restart_selects_the_adapter_and_keeps_the_base_model(tmp_path):
             log.append("committed", **step, samples=["a"])
     checkpoint = save(first, 0)
     (directories.path_of(first.save, 1) / "adapter").mkdir(parents=True)  # This save was cut off.
-    assert not (tmp_path / "saved" / directories.TRACKER).exists(), "Miles alone would look for a whole model"
+    assert not (tmp_path / "saved" / folders.TRACKER).exists(), "Miles alone would look for a whole model"
 
     args, resumes = launch()
     assert resumes and resumed(args, "base") == (str(checkpoint), "first") and identity_of(first.save, 0) == identity
     assert base_options("base") == {} and base_options(args.load) == {"load": None, "ckpt_step": None}
 
     (checkpoint / "adapter/training_state.json").write_text("saved by Miles alone")
-    with pytest.raises(ValueError, match="belongs to another run"):
+    with pytest.raises(ValueError, match="has the checkpoints of another run"):
         launch()
 
 
@@ -111,7 +112,7 @@ def test_load_continues_the_checkpoint_of_another_run_if_it_fits(tmp_path):
     ):
         with pytest.raises(ConfigError, match=message):
             resumed(options(load=str(tmp_path), **changes))
-    (checkpoint / directories.ADAPTER_MARK).write_text(json.dumps({"format": 99}))
+    (checkpoint / folders.ADAPTER_MARK).write_text(json.dumps({"format": 99}))
     with pytest.raises(ConfigError, match="upgrade megatron-rollout"):
         resumed(options(load=str(tmp_path)))
 

@@ -15,11 +15,11 @@ from saving_runs import Killed, Script, leftovers, rollouts_in
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories, role_saver
-from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.launcher import launch
 from trainer_hooks.frameworks.restart import exit_path, launches
 from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.runs.folders import tracked
 
 
 def logged(script, kind, field):
@@ -158,22 +158,6 @@ def test_the_ranks_say_when_a_checkpoint_is_complete(tmp_path, monkeypatch):
     assert len(logged(script, "checkpoint", "seconds")) == 3
 
 
-def test_a_launch_that_is_interrupted_before_its_load_has_passed_over_nothing(tmp_path):
-    def interrupt(name):
-        raise Killed
-
-    script = Script(tmp_path, save_interval=1)
-    script.run_in_cells(3)
-    away = directories.path_of(tmp_path / "save", 2).rename(tmp_path / "away")
-    script.point = interrupt
-    with pytest.raises(Killed):
-        script.run_in_cells(0, "--ckpt-step 1")
-    del script.point
-    away.rename(directories.path_of(tmp_path / "save", 2))
-    script.run_in_cells(0)
-    assert script.trainers["actor"].loaded == tracked(tmp_path / "save") == 2
-
-
 @pytest.mark.parametrize("load", ["initial", "old", "new"])
 def test_a_run_resumes_although_each_launch_has_a_new_save(tmp_path, caplog, load):
     script = Script(tmp_path, use_critic=True, **({"load": "initial"} if load == "initial" else {}))
@@ -183,8 +167,7 @@ def test_a_run_resumes_although_each_launch_has_a_new_save(tmp_path, caplog, loa
         if load == "new":
             script.options["load"] = script.options["save"]
     assert [rollouts_in(tmp_path / name) for name in ("save", "save0", "save1")] == [[1], [3], [5]]
-    line = f"after rollout 3, from {tmp_path}/save0. Its next checkpoints go to the new --save {tmp_path}/save1."
-    assert line in caplog.text and "resumes without" not in caplog.text
+    assert f"after rollout 3, from {tmp_path}/save0." in caplog.text and "no effect" not in caplog.text
 
 
 def test_a_run_does_not_return_to_an_earlier_directory_if_its_last_one_is_out_of_sight(tmp_path):
@@ -194,10 +177,7 @@ def test_a_run_does_not_return_to_an_earlier_directory_if_its_last_one_is_out_of
         script.run_in_cells(2)
     shutil.move(tmp_path / "second", tmp_path / "moved")
     script.options["save"] = f"{tmp_path}/third"
-    with pytest.raises(ConfigError, match=f"has saved {tmp_path}/second/iter_0000003, .* add --ckpt-step 1"):
-        script.run_in_cells(2)
-    shutil.rmtree(tmp_path / "first")
-    with pytest.raises(ConfigError, match=f"--save {tmp_path}/second shows none.*pass --load DIRECTORY .*with"):
+    with pytest.raises(ConfigError, match=f"{tmp_path}/second/iter_0000003 is missing"):
         script.run_in_cells(2)
     script.options["save"] = f"{tmp_path}/moved"
     script.run_in_cells(0)
@@ -208,7 +188,7 @@ def test_a_refusal_offers_the_directory_that_has_the_checkpoints(tmp_path):
     script = Script(tmp_path)
     script.run_in_cells(2)
     script.options["save"] = f"{tmp_path}/new"
-    with pytest.raises(ConfigError, match=f"pass --load {tmp_path}/save .* with a new --output-dir"):
+    with pytest.raises(ConfigError, match=f"--run-dir NEW_DIR --from {tmp_path}/output:N"):
         script.run_in_cells(2, "--finetune")
 
 

@@ -7,10 +7,11 @@ import pytest
 from experiments import Experiment, no_ray, run_baseline, write_checkpoint  # noqa: F401
 
 from trainer_hooks.frameworks.checkpoints import retention, role_saver
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, path_of
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import completed
 
 
 def kept(directory):
@@ -111,7 +112,7 @@ def first_gap(root, seed):
             role.saver.finalize()
             role.save(rollout)
             pruner.finish()
-            both = set(finish_times(critic.args.save)) & {1, 2, *finish_times(actor.args.save)}
+            both = set(dict(completed(critic.args.save))) & {1, 2, *dict(completed(actor.args.save))}
             if best is not None and max(both, default=-1) < best:
                 return rollout
             best = max(both, default=None)
@@ -148,4 +149,4 @@ def test_a_deletion_that_fails_costs_no_run_and_leaves_no_checkpoint_that_looks_
     monkeypatch.setattr(retention.shutil, "rmtree", fail)
     run = Experiment(tmp_path, "a", save_retain_interval=100)
     run.launch(3)
-    assert sorted(finish_times(run.save)) == [0, 2] and "iter_0000001 was not deleted" in caplog.text
+    assert sorted(dict(completed(run.save))) == [0, 2] and "iter_0000001 was not deleted" in caplog.text

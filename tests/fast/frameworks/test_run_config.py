@@ -16,13 +16,14 @@ from megatron.training.config import CheckpointConfig
 from megatron.training.state import TrainState
 from megatron_retention import finish_save
 
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, track
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.rank.saving import options_off
 from trainer_hooks.frameworks.seam.adapter import use_adapter
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.frameworks.seam.targets import Target
+from trainer_hooks.runs.folders import TRACKER
 
 
 def options_with(**changes):

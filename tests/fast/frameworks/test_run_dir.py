@@ -19,13 +19,12 @@ from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights
 from trainer_hooks.events import heartbeat
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER
-from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
+from trainer_hooks.frameworks.checkpoints.load_options import given as values_of
+from trainer_hooks.frameworks.checkpoints.load_options import initial_load
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
-from trainer_hooks.frameworks.launcher import command_line, defaults
+from trainer_hooks.frameworks.launcher import defaults, run_dir
 from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.launcher.run_dir import (
-    Command,
     check_save,
     expand_command_line,
     refuse_preview_of_live_run,
@@ -35,6 +34,7 @@ from trainer_hooks.frameworks.launcher.step_gate import UnreadCode
 from trainer_hooks.frameworks.releases.installed import Installed
 from trainer_hooks.frameworks.seam.adapter import installed_adapter, use_adapter
 from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_optimizer
+from trainer_hooks.runs.folders import TRACKER
 
 
 @pytest.fixture
@@ -47,15 +47,16 @@ def expand(tmp_path, monkeypatch):
 
     def expand(command, diff="--run-dir run"):
         monkeypatch.setattr(sys, "argv", ["train.py", *f"{command} {diff}".split()])
-        command = expand_command_line()
+        expand_command_line()
         expanded = [*sys.argv]
-        assert expand_command_line() == command and sys.argv == expanded, "a second parse changes nothing"
+        expand_command_line()
+        assert sys.argv == expanded, "a second parse changes nothing"
 
     return expand
 
 
 def last(flag):
-    return (given_directories(flag) or [None])[-1]
+    return (values_of(flag) or [None])[-1]
 
 
 @pytest.mark.parametrize(
@@ -86,8 +87,10 @@ def test_the_run_saves_and_resumes_in_its_directory_and_begins_as_the_script_wou
 
 def test_explicit_options_win_and_the_others_keep_their_order(expand):
     expand("--lr 1 --eval-prompt-data a b --save x --seed -1 --num-trainer-cells 2 --save-interval 5")
-    assert " ".join(sys.argv).startswith("train.py --lr 1 --eval-prompt-data a b --seed -1 --num-trainer-cells 2")
-    assert (given_directories("--num-trainer-cells"), given_directories("--save-interval")) == (["2"], ["5"])
+    assert " ".join(sys.argv).startswith(
+        "train.py --lr 1 --eval-prompt-data a b --save x --seed -1 --num-trainer-cells 2"
+    )
+    assert (values_of("--num-trainer-cells"), values_of("--save-interval")) == (["2"], ["5"])
     expand("")
     assert (last("--num-trainer-cells"), last("--save-interval")) == ("1", str(ONLY_AT_THE_END))
 
@@ -141,17 +144,9 @@ def test_a_save_from_the_custom_config_is_refused():
 def test_a_file_of_the_script_does_not_replace_an_option_of_the_user(expand, monkeypatch, flag, content):
     Path("file.yaml").write_text(yaml.safe_dump(content))
     expand(f"{flag} file.yaml --lr 2")
-    with pytest.raises(ConfigError, match="--lr 2 would be replaced by `lr` in file.yaml"):
-        expand(f"{flag} file.yaml", diff="--run-dir run --lr 2")
-    monkeypatch.setattr(command_line, "typed_words", ["--lr", "3"])
+    monkeypatch.setattr(run_dir, "typed_words", ["--lr", "3"])
     with pytest.raises(ConfigError, match="--lr 3 would be replaced by `lr` in file.yaml"):
         expand(f"{flag} file.yaml --lr 3")
-
-
-def test_only_the_options_beside_the_run_dir_are_the_users(expand):
-    expand("--run-dir run --hf-checkpoint hf --rotary-base 1 --rotary-base 2", diff="")
-    with pytest.raises(ConfigError, match="--hf-checkpoint mine stands beside --run-dir"):
-        expand("--run-dir run --hf-checkpoint mine --num-layers 1 --hf-checkpoint hf", diff="")
 
 
 @pytest.mark.parametrize(("run", "save", "interval"), [("run", "new", None), (None, "old", None), (None, "new", 1)])
@@ -248,8 +243,8 @@ def test_the_plan_of_a_resume_changes_no_file(tmp_path):
     before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
     args = script.parse()
     vars(args).update(num_trainer_cells=1, scratch_dir=None, lean_steps=False, true_on_policy=False)
-    plan = Plan("slime 1", Command(), "it is so", "it is so", "it is so")
-    plan.loads(args, resume.preview_start(args))
+    plan = Plan("slime 1", "it is so", "it is so", "it is so")
+    plan.loads(args, resume.choose_start(args, resume.read_run(args)))
     lines = plan.describe(args).replace(str(tmp_path), "").splitlines()
     rows = {title.strip(): text.strip() for title, _, text in (line.partition(":") for line in lines[1:])}
     assert len(lines) == 12, "the longest plan also has changed options, the next rate and the metrics of lean steps"

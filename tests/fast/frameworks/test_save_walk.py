@@ -17,7 +17,8 @@ from saving_runs import going_back_in_place, rollouts_in, weights_file, weights_
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, tracked, tracker_of
+from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of
+from trainer_hooks.runs.folders import tracked, tracker_of
 
 LAUNCHES = 12
 #: Together, these make every move and every fault, and undo a rollback that a resume would then overwrite.
@@ -104,10 +105,10 @@ class Walk(CheckedScript):
                 self.twin.follow_tracker(path)
 
     def edit_tracker(self):
-        """The user names another of the script's checkpoints, which may be a later one, or another run's."""
+        """The user names another of the script's checkpoints, which the run must not follow."""
         if rollouts := list(filter(self.is_in_twin, rollouts_in(self.options["save"]))):
             rollout = self.rng.choice(rollouts)
-            self.hide_after(rollout)
+            self.has_edited_tracker = True
             self.write_tracker(rollout)
             self.counts["edited tracker files"] += 1
 
@@ -302,7 +303,7 @@ def test_the_files_of_the_framework_alone_stay_and_every_resume_finds_the_newest
         "compared files",
     )
     faults = ("Killed", "write"), ("Killed", "complete"), ("KeyError", "generate"), ("ActorDiedError", "train")
-    assert all(counts[name] >= 1 for name in (*moves, *results, *faults)), counts
+    assert [name for name in (*moves, *results, *faults) if not counts[name]] == [], counts
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ from trainer_hooks.frameworks.rank import hooks, moved_reference
 from trainer_hooks.frameworks.seam.adapter import use_adapter
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.frameworks.seam.targets import Target
+from trainer_hooks.runs import folders
 
 
 def finish_checkpoint(directory, rollout):
@@ -45,7 +46,7 @@ def test_a_complete_checkpoint_is_kept_when_another_cell_repeats_the_save(tmp_pa
         first.save_model = lambda rollout, force_sync: finish_checkpoint(tmp_path, rollout) or first.die()
         second.save_model = lambda rollout, force_sync, keep_checkpoint=False: keep_checkpoint
         assert RoleSaver(SimpleNamespace(save=str(tmp_path)), group).save(3, force_sync=True) == [True]
-    assert checkpoint_dirs.tracked(tmp_path) == 3
+    assert folders.tracked(tmp_path) == 3
 
 
 def test_an_asynchronous_save_is_repeated_when_its_cell_dies(tmp_path):
@@ -58,7 +59,7 @@ def test_an_asynchronous_save_is_repeated_when_its_cell_dies(tmp_path):
         group.mark_dead(first, DeathCause(DeathKind.EXIT))
         saver.finalize()
     kinds = [event.kind for event in read_events(log.path) if event.kind in ("checkpoint", "checkpoint_failed")]
-    assert kinds == ["checkpoint_failed", "checkpoint"] and checkpoint_dirs.tracked(tmp_path) == 3
+    assert kinds == ["checkpoint_failed", "checkpoint"] and folders.tracked(tmp_path) == 3
 
 
 @pytest.mark.parametrize("awaits_heal", [False, True])

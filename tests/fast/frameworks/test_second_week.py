@@ -1,5 +1,6 @@
 """Going back, branching, changing options and exporting, from the command line to the files that a run leaves."""
 
+import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -7,12 +8,13 @@ from pathlib import Path
 import pytest
 import torch
 from launched_runs import Launched
-from saving_runs import Script, rollouts_in, weights_in
+from saving_runs import Script, going_back_in_place, rollouts_in, weights_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.checkpoints.directories import SCRIPT_TRACKER, path_of, position_file, tracked
+from trainer_hooks.frameworks.checkpoints.directories import SCRIPT_TRACKER, path_of, position_file
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
+from trainer_hooks.runs.folders import tracked
 
 
 @pytest.fixture(autouse=True)
@@ -41,27 +43,25 @@ def refuses(script, command, message):
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("train.py --run-dir A --num-rollout 0 --ckpt-step 1 ...", "--num-rollout 0 stands beside .* --num-rollout 6"),
-        ("train.py --lr=2 --run-dir A ...", "--lr 2 stands beside --run-dir, but a later --lr 1 "),
-        ("train.py --run-dir B --load A/checkpoints --ckpt-step 3 ...", "--load A/checkpoints stands beside"),
-        ("train.py --run-dir B ... --load A --ckpt-step 3", r"holds no model .* replace it by --from A\[:N\]"),
-        ("train.py --run-dir B ... --load A/checkpoint", "--load A/checkpoint holds no model"),
-        ("train.py --run-dir B ... --load A/checkpoints/iter_0000003", "iter_0000003 holds no model"),
+        ("--run-dir B train.py ... --load A --ckpt-step 3", r"holds no model .* replace it by --from A\[:N\]"),
+        ("--run-dir B train.py ... --load A/checkpoint", "--load A/checkpoint holds no model"),
+        ("--run-dir B train.py ... --load A/checkpoints/iter_0000003", "iter_0000003 holds no model"),
+        ("--run-dir AA --num-rollout 0 train.py ...", "--run-dir AA has no checkpoint. Check that path"),
         ("--run-dir B --load typo train.py ...", "--load typo holds no model"),
         ("--run-dir B train.py --ref-load initial --load A --save own", "--load A holds no model"),
         ("--run-dir B --ckpt-step 3 train.py ...", "--ckpt-step 3 selects no checkpoint in initial"),
         ("--run-dir B --load A/checkpoints --ckpt-step 2 train.py ...", "--ckpt-step 2 selects no checkpoint"),
         ("--run-dir B --load A/checkpoints --ckpt-step 0 train.py ...", "--ckpt-step 0 selects no checkpoint"),
-        ("--run-dir A --num-rollout 0 --ckpt-step 2 train.py ...", "--ckpt-step 2 selects no checkpoint"),
+        ("--run-dir A --num-rollout 0 --ckpt-step 2 train.py ...", "those of the rollouts 1, 3, 5"),
         ("--run-dir B --from A:2 train.py ...", "those of the rollouts 1, 3, 5"),
         ("--run-dir B --from A:x train.py ...", "N in RUN:N must be the number of a rollout"),
         ("--run-dir B --from A --ckpt-step 3 train.py ...", "leave out --ckpt-step"),
         ("--run-dir B --from A --use-critic train.py ...", "has no checkpoint of a critic"),
         ("--run-dir B --save elsewhere train.py ...", "leave out --save elsewhere"),
         ("--from A train.py ...", "add --run-dir NEW_DIR"),
-        ("--run-dir A --from A:1 train.py ...", "with which the run did not begin"),
-        ("--run-dir A --ckpt-step 1 train.py ...", "no launch goes back in place.* --run-dir NEW_DIR --from A:1"),
-        ("--run-dir A --ckpt-step 3 --save-hf best train.py ...", "--from A:3"),
+        ("--run-dir A --from A:1 train.py ...", "the command adds --from .*A:1"),
+        ("--run-dir A --ckpt-step 1 train.py ...", "adds --ckpt-step 1.* --run-dir NEW_DIR --from A:N"),
+        ("--run-dir A --ckpt-step 3 --save-hf best train.py ...", "--from A:N"),
         ("--run-dir A --lr 2 train.py ...", r"no effect: --lr 1 \(now 2\). Pass a new --run-dir"),
     ],
 )
@@ -78,17 +78,9 @@ def test_options_before_the_script_win():
     assert script.launch("--run-dir A --num-rollout 8 --lr 2 train.py ...") == [5] and script.args.lr == "2"
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        "train.py --run-dir A ... --num-rollout 8",
-        "train.py --run-dir A --num-rollout 8 ... --num-rollout 8",
-        "train.py ... --run-dir A --num-rollout 8",
-    ],
-)
-def test_the_earlier_form_still_works(command):
-    script = finished()
-    assert script.launch(command) == [5] and tracked("A/checkpoints") == 7
+@pytest.mark.parametrize("model", ["--from A:3", "--load A/checkpoints --ckpt-step 3", "--load="])
+def test_a_new_directory_evaluates_the_model_that_the_user_names(model):
+    assert finished().launch(f"--run-dir B {model} --num-rollout 0 train.py ...") == [3 if "A" in model else None]
 
 
 @pytest.mark.parametrize("more", ["--load later --save own", "--load empty --save own", "--load own --save own", ""])
@@ -102,8 +94,8 @@ def test_a_scripts_load_that_holds_nothing_yet_starts(more):
     [
         "--run-dir B --from A:3 train.py ...",
         "--run-dir B --from A/checkpoints:3 train.py ... --finetune --no-load-optim --start-rollout-id 0",
-        "train.py --run-dir B --from A:3 ... --critic-load initial",
-        "train.py --run-dir A ... --run-dir B --load A/checkpoints --ckpt-step 3",
+        "--run-dir B --from A:3 train.py ... --critic-load initial",
+        "--run-dir B --load A/checkpoints --ckpt-step 3 train.py ...",
     ],
 )
 @pytest.mark.parametrize("roles", [1, 2])
@@ -123,8 +115,42 @@ def test_a_branch_has_both_roles_and_the_position_and_later_resumes_itself(branc
 def test_a_branch_can_begin_after_rollout_0_and_cannot_be_moved_later():
     script = finished("--save-interval 1")
     assert script.launch("--run-dir B --from A:0 train.py ...", 1) == [0]
-    refuses(script, "--run-dir B --from A:2 train.py ...", "with which the run did not begin; leave it out")
+    refuses(script, "--run-dir B --from A:2 train.py ...", "adds --from .*A:2. To resume the run, leave that out")
     assert script.launch("--run-dir B train.py ...", 0) == [1]
+
+
+@pytest.mark.parametrize("parent", ["moved/A:3", "moved/A", "link:3", "moved/A/checkpoints:3", "gone:3"])
+def test_a_branch_knows_its_parent_wherever_both_lie(parent):
+    script = finished()
+    script.launch("--run-dir other train.py ...")
+    script.launch("--run-dir B --from A:3 train.py ...")
+    Path("moved").mkdir()
+    for name in "AB":
+        Path(name).rename(f"moved/{name}")
+    Path("link").symlink_to("moved/A")
+    assert script.launch(f"--run-dir moved/B --from {parent} train.py ...") == [5]
+    refuses(script, "--run-dir moved/B --from other:3 train.py ...", "the command adds --from .*other:3")
+
+
+def test_a_branch_needs_no_tracker_file_and_writes_none_for_its_parent():
+    script = finished("--use-critic")
+    for tracker in Path("A").glob("*/latest_checkpointed_iteration.txt"):
+        tracker.unlink()
+    parent = files()
+    assert script.launch("--run-dir B --from A:3 train.py ...") == [3, 3] and script.position_launch == 1
+    assert {path: content for path, content in files().items() if path.parts[0] == "A"} == parent
+
+
+def test_a_run_keeps_its_dumps_and_staged_weights_apart_unless_the_user_names_a_path():
+    script, paths = Launched("--dump-details dumps --update-weight-disk-dir fast"), []
+    for command in ("--run-dir A", "--run-dir B", "--run-dir A --num-rollout 0", "--run-dir A"):
+        script.launch(f"{command} train.py ...")
+        paths.append((os.path.relpath(script.args.dump_details), Path(script.args.update_weight_disk_dir)))
+    dumps, staged = zip(*paths, strict=True)
+    assert dumps[:2] == ("A/dumps", "B/dumps") and dumps[2].startswith("A/evaluations/") and paths[3] == paths[0]
+    assert len(set(staged)) == 3 and {path.parent.name for path in staged} == {"fast"}
+    script.launch("--run-dir A --dump-details mine train.py ...")
+    assert script.args.dump_details == "mine"
 
 
 def test_a_restart_returns_to_the_checkpoint_that_was_the_newest(monkeypatch):
@@ -154,14 +180,14 @@ def test_a_branch_needs_its_dataset_position_and_keeps_its_own_checkpoints():
     refuses(script, "--run-dir B --from A:3 train.py ...", "lacks its dataset position")
     script.launch("--run-dir B --from A:1 train.py ...")
     shutil.rmtree("B/checkpoints")
-    refuses(script, "--run-dir B --from A:1 train.py ...", "has saved .*B/checkpoints/iter_0000005, but cannot find it")
+    refuses(script, "--run-dir B --from A:1 train.py ...", "B/checkpoints/iter_0000005 is missing")
 
 
 @pytest.mark.parametrize(
     ("choice", "loaded"), [("--from own", 3), ("--load own", 3), ("--save A/checkpoints", 3), ("--load=", None)]
 )
-@pytest.mark.parametrize("form", ["--run-dir A {} train.py ...", "train.py --run-dir A ... {}"])
-def test_a_script_whose_own_run_is_under_way_needs_a_choice(choice, loaded, form):
+def test_a_script_whose_own_run_is_under_way_needs_a_choice(choice, loaded):
+    form = "--run-dir A {} train.py ..."
     Script(".", load="own", save="own").run_alone(4)
     script = Launched()
     refuses(script, form.format(""), "own run is under way in own.* add --from own.* add --load=")
@@ -190,14 +216,14 @@ def test_each_run_of_a_script_exports_into_its_own_directory(template):
 
 @pytest.mark.parametrize("template", ["hf/{rollout_id}", "hf"])
 def test_a_run_that_has_only_named_a_path_does_not_own_its_branchs_export(template):
-    script = Launched(f"--save-hf {template} --save-interval 6 --recovery-save-interval 1")
-    script.launch("train.py --run-dir A ...", 4)
-    script.launch("train.py --run-dir B --from A ...")
-    refuses(script, "train.py --run-dir A ...", "which this run has not exported")
+    script = Launched("--save-interval 6 --recovery-save-interval 1")
+    script.launch(f"--run-dir A --save-hf {template} train.py ...", 4)
+    script.launch(f"--run-dir B --from A --save-hf {template} train.py ...")
+    refuses(script, f"--run-dir A --save-hf {template} train.py ...", "which this run has not exported")
 
 
 def test_an_export_that_appears_after_the_launch_is_kept():
-    script = Launched("--save-hf hf/{rollout_id}")
+    script = Launched()
 
     def export(rollout):
         if rollout == 2:
@@ -205,7 +231,7 @@ def test_an_export_that_appears_after_the_launch_is_kept():
             Path("hf/3/model.safetensors").write_text("other")
 
     script.before_generation = export
-    script.launch("train.py --run-dir A ...")
+    script.launch("--run-dir A --save-hf hf/{rollout_id} train.py ...")
     assert [Path(f"hf/{name}/model.safetensors").read_text() for name in ("3", "3.1")] == ["1", "other"]
 
 
@@ -272,8 +298,9 @@ def test_a_finished_run_owns_the_export_that_it_has_added(template):
 
 def test_no_file_names_a_script_checkpoint_that_was_moved_aside():
     script = finished()
-    position_file("A/checkpoints", 5).unlink()
-    assert script.launch("--run-dir A --ckpt-step 3 train.py ...", 0) == [3]
+    with going_back_in_place():
+        script.launch("--run-dir A --ckpt-step 3 train.py ...", 0)
+    assert script.launch("--run-dir A train.py ...", 0) == [3]
     assert rollouts_in("A/checkpoints") == [1, 3] and not Path("A/checkpoints", SCRIPT_TRACKER).exists()
 
 
@@ -281,8 +308,7 @@ def test_no_file_names_a_script_checkpoint_that_was_moved_aside():
 @pytest.mark.parametrize(
     "command",
     [
-        "train.py ... --run-dir B --load A/checkpoints --save B/checkpoints",
-        "train.py --run-dir A ... --run-dir B --load A/checkpoints --save B/checkpoints",
+        "--run-dir B --load A/checkpoints --save B/checkpoints train.py ...",
         "--run-dir B --from A/checkpoints train.py ...",
     ],
 )

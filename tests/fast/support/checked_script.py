@@ -15,7 +15,8 @@ from saving_runs import STEPS, CannotLoad, Killed, Script, is_periodic, rollouts
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.events.heartbeat import HEARTBEAT_FILE
-from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, position_file, tracked
+from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, position_file
+from trainer_hooks.runs.folders import tracked
 
 
 @dataclass
@@ -54,8 +55,8 @@ class CheckedScript(Script):
         self.records = {self.options["output_dir"]: Record()}
         self.saves = [self.options["save"]]
         #: Whether the user has changed the files or the directories, so that the next launch may be refused.
-        self.is_disturbed = False
-        #: The rollouts whose checkpoints the user has removed since the last load, or has put beyond the tracker file.
+        self.is_disturbed = self.has_edited_tracker = False
+        #: The rollouts whose checkpoints the user has removed since the last load.
         self.hidden = set()
         #: The rollout and the launch of each requested save whose dataset position the script has yet to save.
         self.late_positions = set()
@@ -89,7 +90,7 @@ class CheckedScript(Script):
         """Return the size and the modification time of each file. Opening an event log sets its time."""
         folders = (entry.path for entry in os.scandir(self.root) if entry.name != "twin")
         paths = (f"{folder}/{name}" for top in folders for folder, _, names in os.walk(top) for name in names)
-        stats = {path: os.stat(path) for path in paths}
+        stats = {path: os.lstat(path) for path in paths}
         return {path: (stat.st_size, path.endswith(".jsonl") or stat.st_mtime_ns) for path, stat in stats.items()}
 
     def complete_checkpoints(self):
@@ -146,6 +147,10 @@ class CheckedScript(Script):
             return "same choice"
         if self.wanted is not None:  # The critic's --load need not name the directory of that checkpoint.
             return "critic follows the rollback" if role == "critic" and rollout == self.wanted else None
+        if (self.is_disturbed or self.has_edited_tracker) and rollout == self.newest:
+            return "the log decides, and not the tracker file"
+        if rollout == self.newest and not self.has_point(self.options["save"], rollout):
+            return "its last checkpoint is in an earlier --save"
         is_in_place = self.options["load"] == self.options["save"]
         if from_save is None:
             return "latest checkpoint is gone"
@@ -173,6 +178,7 @@ class CheckedScript(Script):
             assert self.is_disturbed or record.origin in (None, (first - 1, weights)), "another origin"
             record.origin = first - 1, weights
         record.saves.add(self.options["save"])
+        self.has_edited_tracker = False
         record.complete = {key: weights for key, weights in record.complete.items() if key[1] < first}
         self.is_disturbed, self.hidden = False, set()
 

@@ -1,9 +1,11 @@
 """Runs in which the launcher, the saver and the audit are real, and the weights are a list of steps."""
 
 import os
+import sys
 from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import ray
@@ -14,12 +16,13 @@ from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import tracked
 
 
 @pytest.fixture(autouse=True)
@@ -59,13 +62,14 @@ class Experiment:
 
     def options(self, more):
         """Parse as slime does, which replaces the load options if --load has no checkpoint."""
-        words = ["--load", str(self.save) if self.in_place else "initial", *more.split()]
+        words = ["train.py", "--load", str(self.save) if self.in_place else "initial", *more.split()]
         args = SimpleNamespace(
             output_dir=str(self.output), save=str(self.save), save_interval=1, no_save_optim=False, no_save_rng=False,
             finetune=False, no_load_optim=False, no_load_rng=False, ckpt_step=None, **self.more,
         )  # fmt: skip
-        Settings(args).load_options = given = given_load_options(words, args)
-        vars(args).update(given["actor"])
+        with mock.patch.object(sys, "argv", words):
+            Settings(args).load_options = given = given_load_options()
+        vars(args).update(given)
         if tracked(args.load) is None:
             vars(args).update(load="initial", finetune=True, no_load_optim=True, no_load_rng=True)
         return args

@@ -10,7 +10,8 @@ from pathlib import Path
 from megatron_retention import finish_save
 from saving_runs import rollouts_in, weights_file, weights_in
 
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, position_file, tracked
+from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
+from trainer_hooks.runs.folders import TRACKER, tracked
 
 
 class Twin:

@@ -9,21 +9,21 @@ import fake_framework
 from saving_runs import DEFAULTS, Script
 
 from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.checkpoints.directories import tracked
-from trainer_hooks.frameworks.checkpoints.initial_weights import parse_with_initial_weights
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role, separate_critic
 from trainer_hooks.frameworks.launcher.changes import record_options
 from trainer_hooks.frameworks.launcher.command_line import split_at_script, typed_words
 from trainer_hooks.frameworks.launcher.evaluation import separate_evaluation_outputs
-from trainer_hooks.frameworks.launcher.origin import parse_with_branch
+from trainer_hooks.frameworks.launcher.origin import parse_with_origin
 from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.launcher.run_dir import expand_command_line
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import tracked
 
 _NUMBERS = "ckpt_step start_rollout_id num_rollout save_interval recovery_save_interval num_trainer_cells"
 _SWITCHES = "finetune no_load_optim no_load_rng no_save_optim no_save_rng use_critic"
-_TEXTS = "load save critic_load output_dir run_dir ref_load save_hf lr prompt_data wandb_key rm_url"
+_TEXTS = """load save critic_load output_dir run_dir ref_load save_hf lr prompt_data wandb_key rm_url dump_details
+    update_weight_disk_dir"""
 
 
 def _validate(args):
@@ -62,13 +62,14 @@ class Launched(Script):
         self.exports, prepare = [], resume.prepare_resume
         try:
             with mock.patch.object(sys, "argv", [*argv, *typed]):
-                plan = Plan("slime", expand_command_line())
+                expand_command_line()
+                plan = Plan("slime")
                 with mock.patch.object(fake_framework, "validate_args", _validate):
-                    self.args = args = parse_with_branch(lambda: parse_with_initial_weights(_parse), plan.command)
+                    self.args = args = parse_with_origin(_parse)
                 separate_critic(args)
                 record_options(args)
                 Settings(args).position_directory = args.save
-                Settings(args).load_options = given_load_options(sys.argv[1:], args)
+                Settings(args).load_options = given_load_options()
 
                 def checked(args):
                     if args.num_rollout != 0:

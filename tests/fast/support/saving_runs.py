@@ -6,6 +6,7 @@ save and Megatron's deletion are real. `Trainer` is a fake of the framework's ac
 """
 
 import contextlib
+import sys
 from argparse import Namespace
 from copy import copy
 from pathlib import Path
@@ -19,8 +20,8 @@ from megatron_retention import finish_save
 
 from trainer_hooks import run_base
 from trainer_hooks.cells.quorum import Step
-from trainer_hooks.frameworks.checkpoints import adapters, destinations, resume, retention
-from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file, track, tracked
+from trainer_hooks.frameworks.checkpoints import adapters, load_options, resume, retention
+from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file, track
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
@@ -31,6 +32,8 @@ from trainer_hooks.frameworks.restart import last_save
 from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings
 from trainer_hooks.frameworks.slime.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.slime.rollouts.early_position import with_early_position
+from trainer_hooks.runs.directory import RunDirectory
+from trainer_hooks.runs.folders import tracked
 
 #: The optimizer steps of a rollout.
 STEPS = 2
@@ -239,9 +242,11 @@ class Script:
         """The frameworks replace the load options if --load has no checkpoint."""
         args = Namespace(**self.options)
         Settings(args).position_directory = args.save
-        words = ["--load", args.load, "--critic-load", f"{args.load}_critic", *more.split()]
-        Settings(args).load_options = given = given_load_options(words, args)
-        vars(args).update(given["actor"], critic_load=given["critic"]["load"], critic_save=f"{args.save}_critic")
+        words = ["train.py", "--load", args.load, "--critic-load", f"{args.load}_critic", *more.split()]
+        with mock.patch.object(sys, "argv", words):
+            Settings(args).load_options = given = given_load_options()
+            critic_load = load_options.given("--critic-load")[-1]
+        vars(args).update(given, critic_load=critic_load, critic_save=f"{args.save}_critic")
         if tracked(args.load) is None:
             vars(args).update(load="initial", critic_load="initial", finetune=True, no_load_optim=True)
         return args
@@ -371,9 +376,23 @@ def _without_cluster():
 @contextlib.contextmanager
 def going_back_in_place():
     """Let launches go back past complete checkpoints and leave them where they are, as releases up to 0.7.0 did."""
+    real = RunDirectory.last_checkpoint
+
+    def named_checkpoint(run, places, **options):
+        if (step := chosen.get("ckpt_step")) is not None:
+            run.trained = {rollout: trained for rollout, trained in run.trained.items() if rollout <= step}
+        return real(run, places, **options)
+
+    def find_start(args, run, find=resume.find_start):
+        chosen.clear()
+        chosen.update(Settings(args).load_options)
+        return find(args, run)
+
+    chosen = {}
     with (
-        mock.patch.object(resume, "_is_sound", lambda *_: False),
-        mock.patch.object(destinations, "complete_after", lambda *_: []),
+        mock.patch.object(resume, "find_start", find_start),
+        mock.patch.object(RunDirectory, "last_checkpoint", named_checkpoint),
+        mock.patch.object(resume, "check_destinations", lambda *_, **__: None),
         mock.patch.object(retention.Pruner, "set_aside_after", lambda *_: False),
     ):
         yield

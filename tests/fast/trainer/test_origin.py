@@ -70,10 +70,10 @@ def test_from_selects_one_checkpoint(begin, point, checkpoint):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--from A:2", "only the checkpoints of the rollouts 1, 3, 5"),
-        ("--from A/checkpoints/rollout-0000003:1", "only the checkpoints of the rollouts 3;"),
-        ("--from A/checkpoint", "no complete checkpoint"),
-        ("--from typo:1", "no complete checkpoint"),
+        ("--from A:2", "those of the rollouts 1, 3, 5"),
+        ("--from A/checkpoints/rollout-0000003:1", "has no complete checkpoint"),
+        ("--from A/checkpoint", "is no directory"),
+        ("--from typo:1", "is no directory"),
         ("--from A --load B/checkpoints", "choose one"),
         ("--load A", "no complete checkpoint; --from takes"),
     ],
@@ -129,6 +129,16 @@ def test_a_branch_resumes_from_its_own_checkpoint_without_its_parent(begin, opti
     shutil.rmtree("A")
     assert begin(f"--output-dir B --save-interval 2 {options}") == "B/checkpoints/rollout-0000009"
     assert goes_on(begin.args) and begin.args.origin == "../A:3"
+
+
+def test_a_branch_knows_its_parent_wherever_that_lies(begin):
+    begin("--output-dir D --from A:3")
+    store("D", 7, origin=begin.args.origin, parent=begin.args.parent)
+    Path("A").rename("moved")
+    assert begin("--output-dir D --save-interval 2 --from moved:3") == "D/checkpoints/rollout-0000007"
+    for other in ("moved:1", "C"):
+        with pytest.raises(ValueError, match="has not begun there"):
+            begin(f"--output-dir D --save-interval 2 --from {other}")
 
 
 def test_the_command_of_a_finished_branch_is_told_how_to_extend_it(begin):

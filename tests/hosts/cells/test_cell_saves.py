@@ -9,7 +9,7 @@ import worlds
 from cells import cells_of, rollout_data
 
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints import directories
+from trainer_hooks.runs import folders
 
 pytestmark = pytest.mark.only("slime")
 
@@ -48,14 +48,14 @@ def test_a_complete_checkpoint_is_not_written_again(dense, tmp_path):
             super().save_model(rollout_id, **options)
             if self.cell == 0:
                 (saves / "done").touch()
-                (saves / directories.TRACKER).write_text("")
+                (saves / folders.TRACKER).write_text("")
                 os.kill(os.getpid(), signal.SIGKILL)
 
     with cells_of(dense, tmp_path, "--save", str(saves), "--save-interval", "1", actor=DiesAfterSave) as (group,):
         train(group, 0)
         group.save_model(0)
     newest = max(path.stat().st_mtime for path in saves.glob("iter_0000000/*"))
-    assert newest <= (saves / "done").stat().st_mtime and directories.tracked(saves) == 0
+    assert newest <= (saves / "done").stat().st_mtime and folders.tracked(saves) == 0
 
 
 def test_an_asynchronous_save_survives_its_cell(dense, tmp_path):
@@ -64,12 +64,12 @@ def test_an_asynchronous_save_survives_its_cell(dense, tmp_path):
     with cells_of(dense, tmp_path, *options) as (group,):
         train(group, 0)
         group.save_model(0)
-        while directories.tracked(saves) is None:
+        while folders.tracked(saves) is None:
             time.sleep(0.2)
             group.saver.finalize()
         train(group, 1)
         group.save_model(1)
         group.cells.cells[0].actors[0].end()
         train(group, 2)
-        assert directories.tracked(saves) == 1
+        assert folders.tracked(saves) == 1
     assert logged(tmp_path, "checkpoint", "checkpoint") == ["iter_0000000", "iter_0000001"]

@@ -10,6 +10,7 @@ from slow_writes import ASYNC, differing, reloaded, save_while_training, slow_wr
 
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import background, directories
+from trainer_hooks.runs import folders
 
 
 def test_the_reloaded_optimizer_is_that_of_the_save(dense, tmp_path):
@@ -44,7 +45,7 @@ def test_a_dead_persistent_worker_fails_one_write_and_is_replaced(dense, tmp_pat
                 group._one("kill_the_worker")
     events = read_events(tmp_path / "events.jsonl")
     assert [event["checkpoint"][-1] for event in events if event.kind == "checkpoint_failed"] == ["0"]
-    assert directories.tracked(tmp_path / "saved") == 2 and not any(event.kind == "cell_dead" for event in events)
+    assert folders.tracked(tmp_path / "saved") == 2 and not any(event.kind == "cell_dead" for event in events)
 
 
 LAYOUTS = {

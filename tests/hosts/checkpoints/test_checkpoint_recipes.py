@@ -8,7 +8,7 @@ from framework_runs import LIMIT_S, running
 from tests.chaos.testbed.job import NO_PROMPTS, make_job
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import tracked
+from trainer_hooks.runs.folders import tracked
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.slow, pytest.mark.timeout(5 * LIMIT_S)]
 
@@ -35,11 +35,11 @@ def launch(tmp_path):
 def test_a_refused_rollback_and_moving_to_the_framework_alone_and_back(launch, tmp_path):
     launch(3, "--async-save")
     loaded, output = launch(4, "--ckpt-step 1", fails=True)
-    assert loaded == [None] and f"--run-dir NEW_DIR --from {tmp_path}/a:1" in output
+    assert loaded == [None] and f"--run-dir NEW_DIR --from {tmp_path}/a:N" in output
 
     launch(7, output="")
     _, output = launch(8, fails=True)
-    assert "belongs to another run" in output and f"pass --load {tmp_path}/save" in output
+    assert "is not in the event log" in output and f"pass --load {tmp_path}/save" in output
     assert launch(8, output="b", save="new")[0] == [6]
     assert (tracked(tmp_path / "save"), tracked(tmp_path / "new")) == (6, 7)
 
@@ -50,4 +50,4 @@ def test_changing_the_parallelism(launch, tmp_path):
     wider = "--trainer-cell-size 2 --tensor-model-parallel-size 2 --no-load-optim"
     assert launch(3, wider)[0] == [None, 1]
     loaded, output = launch(4, wider)
-    assert loaded == [None, 1, 2] and "resumes without --no-load-optim" in output
+    assert loaded == [None, 1, 2] and "--no-load-optim has no effect" in output

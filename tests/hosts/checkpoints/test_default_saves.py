@@ -19,10 +19,10 @@ from megatron_rollout.config.flags import ConfigError
 from tests.chaos.testbed.job import NO_PROMPTS, make_job, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.seam.adapter import installed_adapter
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import TRACKER
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(4 * LIMIT_S)]
 

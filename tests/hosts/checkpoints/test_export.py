@@ -36,8 +36,8 @@ def launch(job, options):
 
 
 def train(job, options):
-    dumps = f"--save-debug-train-data {job}/trained/{{rollout_id}}_{{rank}}.pt"
-    launch(job, f"--num-rollout 3 --save-interval 1 --lr-warmup-iters 1 {NO_PROMPTS} {dumps} {options}")
+    dumps = f"-- --save-debug-train-data {job}/trained/{{rollout_id}}_{{rank}}.pt"
+    launch(job, f"--num-rollout 3 --save-interval 1 --lr-warmup-iters 1 {NO_PROMPTS} {options} {dumps}")
 
 
 def logprob_error(model_directory, job, rollout):
@@ -76,7 +76,7 @@ def test_an_export_has_the_trainers_logprobs_and_equals_that_of_an_evaluation(tm
     check_exports(job, run)
 
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
-    recipe = f"--num-rollout 0 --ckpt-step 1 --save-hf {tmp_path}/hf/{{rollout_id}}"
+    recipe = f"--num-rollout 0 --ckpt-step 1 -- --save-hf {tmp_path}/hf/{{rollout_id}}"
     launch(job, f"--run-dir {run} --lr-warmup-iters 1 {NO_PROMPTS} {recipe}")
     assert {path: path.read_bytes() for path in before} == before
     ours, theirs = HFReader(job / "export-1"), HFReader(tmp_path / "hf/1")

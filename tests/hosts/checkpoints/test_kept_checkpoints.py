@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from framework_runs import LIMIT_S, forks, running
+from framework_runs import LIMIT_S, forks, lose_checkpoints, running
 from killed_runs import Kill, KilledRun
 
 from tests.chaos.testbed.job import NO_PROMPTS, make_job
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import tracked
+from trainer_hooks.runs.folders import tracked
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.slow, pytest.mark.timeout(3 * LIMIT_S)]
 ROLLOUTS = 8
@@ -124,11 +124,8 @@ def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster
 
         (tmp_path / "hold-2").touch()
         before = run.tensors("actor", 3)
-        for later in (3, 5):  # Only damaged checkpoints can be passed over.
-            (tmp_path / f"actor/iter_000000{later}/.metadata").unlink()
-        run.start("--ckpt-step", "1")
-        run.until(lambda: "Resuming the run" in run.log.read_text())
-        assert tracked(tmp_path / "actor") == 5
+        lose_checkpoints(tmp_path / "events.jsonl", tmp_path / "actor", 3, 5)
+        run.start()
         run.until(lambda: run.events("restored"))
         assert (tracked(tmp_path / "actor"), run.events("restored")[0]["lost_rollouts"]) == (1, [2, 3, 4, 5])
         (tmp_path / "hold-2").unlink()

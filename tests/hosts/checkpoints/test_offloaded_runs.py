@@ -21,8 +21,8 @@ from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.export.cli import main as export
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, tracked
 from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.runs.folders import completed, tracked
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 ONLY_MILES = pytest.mark.only("miles")
@@ -196,5 +196,5 @@ def test_a_save_of_zeros_is_refused_and_the_previous_checkpoint_stays(make, has_
     run = make(TRAIN_ONLY, hook, "--save-retain-interval 4")
     run.launch("--max-run-restarts 0", FAILED) if has_run_dir else without_run_dir(run, status=FAILED)
     assert "matrices of the trainable weights are zero" in run.log.read_text()
-    assert tracked(run.saves) == 1 and list(finish_times(run.saves)) == [1]
+    assert tracked(run.saves) == 1 and list(dict(completed(run.saves))) == [1]
     assert weights(run.saves, 1)["output_layer.weight"].any()

@@ -37,7 +37,7 @@ def test_two_experiments_with_one_save_directory(dense, tmp_path):
 
     before = (tmp_path / "a/events.jsonl").read_bytes()
     status, output = launch(dense, tmp_path, "a")
-    assert status != 0 and "of rollout 1, belongs to another run" in output, output[-4000:]
+    assert status != 0 and "iter_0000001 belongs to another run" in output, output[-4000:]
     assert (tmp_path / "a/events.jsonl").read_bytes() == before
 
     events = check_resumed(tmp_path / "a", *launch(dense, tmp_path, "a", f"--save {tmp_path}/copy"))

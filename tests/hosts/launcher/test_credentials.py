@@ -12,7 +12,7 @@ from wandb_service import wandb_service
 
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.checkpoints.directories import tracked
+from trainer_hooks.runs.folders import tracked
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 SECRET = "5ec7e7"
@@ -63,7 +63,7 @@ def test_only_their_services_get_a_launchs_credentials(tmp_path, monkeypatch, ha
                 if FRAMEWORK == "slime" and not has_cells:  # slime deletes its journal at the end.
                     run.until(lambda: any(directory.rglob(".slime-recovery/*.pt")))
                     assert SECRET.encode() not in next(directory.rglob(".slime-recovery/*.pt")).read_bytes()
-    assert tracked(run.saves) == 0 and any(directory.glob("checkpoints/wandb/*/*.wandb"))
+    assert tracked(run.saves) == 0 and any(directory.glob("**/wandb/*/*.wandb"))
     assert FRAMEWORK == "slime" or any(directory.glob("dumps/events/*.jsonl"))
     files = [path for path in (run.log, *directory.rglob("*")) if path.is_file()]
     assert [path for path in files if SECRET.encode() in path.read_bytes()] == []

@@ -65,7 +65,7 @@ def test_an_option_turns_on_the_feature_of_miles(words, line, expected):
     ("line", "directory"),
     [
         ("--save DIR --save-interval 1", "None"),
-        ("--run-dir DIR --save-debug-event-data DIR/checkpoints/events", "DIR/checkpoints/events"),
+        ("--run-dir DIR --save-debug-event-data elsewhere", "DIR/dumps/events"),
         (f"{MILES_CELLS} {ONE_STEP} --num-rollout 0", "DIR/evaluations/*/events"),
     ],
 )

@@ -18,7 +18,7 @@ from trial_shell import CHECKOUT, shell
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, tracked
+from trainer_hooks.runs.folders import TRACKER, tracked
 
 README = (Path(__file__).parents[3] / "README.md").read_text()
 TRAIN, STOP, RESUME, VIEW, EXPORT = re.search(r"(?s)```bash\n(bash scripts/.*?)```", README)[1].splitlines()

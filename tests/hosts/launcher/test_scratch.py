@@ -16,10 +16,11 @@ from real_run import contents
 from tests.chaos.testbed.job import make_job, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, position_file, tracked
+from trainer_hooks.frameworks.checkpoints.directories import position_file
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.path_options import READ, WRITTEN, listed_name
+from trainer_hooks.runs.folders import TRACKER, tracked
 
 IN_NAME = re.compile(r"(^|_)(paths?|dir|folder|save|load|dump|config|checkpoint|uri)(_|$)|(?<!pro)file")
 IN_HELP = re.compile(r"(?i)\b(paths?|dir|director(y|ies)|folders?|files?|filenames?|yaml)\b")

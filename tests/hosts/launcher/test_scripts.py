@@ -28,8 +28,8 @@ def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
     path, *words = STARTER
     ours = ["--rollout-backend", "megatron", "--num-trainer-cells", "2"]
     command = alone(submitted, ROOT / path, [*words, "--", *ours], ROOT, tmp_path)
-    assert command[:3] == ["python3", "-m", f"trainer_hooks.{FRAMEWORK}"] and command[3].endswith("train.py")
-    assert "--hf-checkpoint" in command and " ".join(ours) in " ".join(command)
+    assert command[:3] == ["python3", "-m", f"trainer_hooks.{FRAMEWORK}"] and command[3:7] == ours
+    assert command[7].endswith("train.py") and "--hf-checkpoint" in command
 
 
 def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -247,7 +247,9 @@ README_OPTIONS = {
 def test_a_correct_run_with_the_readmes_options_prints_no_warning(trial, tmp_path, case):
     """The run has --run-dir where the trial has --scratch-dir."""
     script = trial.scripts[0].with_name("readme.sh")
-    script.write_text(trial.scripts[0].read_text().replace("--scratch-dir", "--run-dir"))
+    script.write_text(
+        trial.scripts[0].read_text().replace('train.py --scratch-dir "${1:?}"', '--run-dir "$1" train.py')
+    )
     launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *trial.scripts]
     run, log = tmp_path / "run", tmp_path / "output.log"
     options = f"{README_OPTIONS[case]} --num-rollout 5 --load="  # The script's own run is under way.

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import random
-import shutil
 import zlib
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import torch
 import transformers
 from fake_rollouts import Servers
 from framework_modules import framework_module
-from framework_runs import LIMIT_S, PYTHON, running
+from framework_runs import LIMIT_S, PYTHON, lose_checkpoints, running
 from moe_job import make_moe_job
 from test_true_on_policy import INTERPRETED, interpreted_servers  # noqa: F401
 
@@ -143,8 +142,8 @@ def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_
         (tmp_path / "run/traits").read_text()
     )
 
-    shutil.rmtree(tmp_path / "saved/iter_0000003")
-    train(tmp_path, f"{options} --ckpt-step 2 --n-samples-per-prompt 8")
+    lose_checkpoints(tmp_path / "run/events.jsonl", tmp_path / "saved", 3)
+    train(tmp_path, f"{options} --n-samples-per-prompt 8")
     assert "drawn again, because of changes to --n-samples-per-prompt." in (tmp_path / "warnings").read_text()
     assert len(trained_samples(tmp_path, 3)) == 4 * 8
 
@@ -161,9 +160,8 @@ def test_a_resume_with_delays_and_deaths_changes_no_bit(tmp_path, interpreted_se
         --num-rollout 5 --rollout-batch-size 2 --n-samples-per-prompt 2 --global-batch-size 4 --micro-batch-size 2
         --rollout-max-response-len 6 --no-warm-spares --save {tmp_path}/saved --save-interval 2"""
     calm = train(tmp_path, f"{options} --save-hf {tmp_path}/calm-{{rollout_id}}", launched.PYTHON)
-    for rollout in (3, 4):
-        shutil.rmtree(tmp_path / f"saved/iter_{rollout:07d}")
-    options += f""" --ckpt-step 1
+    lose_checkpoints(tmp_path / "run/events.jsonl", tmp_path / "saved", 3, 4)
+    options += f"""
         --custom-rm-path {__name__}.reward_with_delays --save-hf {tmp_path}/disturbed-{{rollout_id}}
         --inject-fault generate:SIGKILL:rollout:1@2 --inject-fault before_vote:SIGKILL:trainer:1@3
         --inject-fault generate:SIGKILL:rollout:0@3 --inject-fault generate:SIGKILL:rollout:1@3"""

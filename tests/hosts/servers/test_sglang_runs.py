@@ -3,7 +3,6 @@
 import contextlib
 import importlib
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,7 +15,7 @@ import pytest
 import sglang_faults
 import sglang_servers
 import torch
-from framework_runs import LIMIT_S, PYTHON, forks
+from framework_runs import LIMIT_S, PYTHON, forks, lose_checkpoints
 
 from megatron_rollout.runtime.fault_injection import arm_fault
 from megatron_rollout.runtime.ray_utils import send_signal
@@ -151,8 +150,7 @@ def test_responses_that_run_ahead_end_at_their_end_also_after_a_resume(dense, tm
         --global-batch-size 64 --num-rollout 5 --save {tmp_path}/saved --save-interval 3"""
     with runs(dense, tmp_path, ["2-generate-SIGKILL-scheduler"]) as cluster:
         cluster.train(f"{more} --save-debug-rollout-data {tmp_path}/samples/first-{{rollout_id}}.pt")
-        shutil.rmtree(tmp_path / "saved/iter_0000004")
-        more += " --ckpt-step 2"  # This checkpoint has two open rollouts.
+        lose_checkpoints(tmp_path / "run/events.jsonl", tmp_path / "saved", 4)  # That of 2 has two open rollouts.
         events = cluster.train(f"{more} --save-debug-rollout-data {tmp_path}/samples/resumed-{{rollout_id}}.pt")
     assert deaths(events) == {"rollout": 1}
     assert [event["lost_rollouts"] for event in events if event.kind == "restored"] == [[3, 4]]

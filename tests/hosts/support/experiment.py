@@ -25,7 +25,8 @@ from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, path_of, tracked
+from trainer_hooks.frameworks.checkpoints.directories import path_of
+from trainer_hooks.runs.folders import completed, tracked
 from trainer_hooks.stop.cli import main as stop_command
 
 
@@ -141,7 +142,7 @@ class Experiment:
     def check_nothing_is_lost(self, last_rollout):
         """Assert that each rollout was trained once, and that the tracker file names the last one."""
         assert [event["rollout_id"] for event in self.events("accepted")] == list(range(last_rollout + 1))
-        assert tracked(self.saves) == last_rollout and last_rollout in finish_times(self.saves)
+        assert tracked(self.saves) == last_rollout and last_rollout in dict(completed(self.saves))
         assert audit(self.events(), unfinished=self.events()[-1].get("outcome") == "failed").problems == []
 
 

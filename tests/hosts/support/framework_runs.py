@@ -8,6 +8,7 @@ import ctypes
 import functools
 import importlib.util
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -21,6 +22,9 @@ import torch
 from tests.chaos.random_trials import _SERVER_MODULES
 from tests.chaos.testbed.fork_servers import ForkServers, fork_servers
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES, on_gpu
+from trainer_hooks.events.log import EventLog
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track
+from trainer_hooks.runs.folders import numbered
 
 LIMIT_S = 900.0
 #: The interpreter of the rollout servers, and a wrapper of it that saves their ranks' imports.
@@ -104,6 +108,15 @@ def trained_samples(dump: Path) -> list[dict[str, Any]]:
     columns = {"log_probs": "log_probs", "rollout_log_probs": "rollout_log_probs", "sample_index": "sample_indices"}
     rows = zip(*(saved["rollout_data"][column] for column in columns.values()), strict=True)
     return [dict(zip(columns, row, strict=True)) for row in rows]
+
+
+def lose_checkpoints(log: Path, save: Path, *rollouts: int) -> None:
+    """Delete a run's last checkpoints as a full disk makes it do, so that it resumes from the one before."""
+    with EventLog(log) as events:
+        for folder in (path_of(save, rollout) for rollout in rollouts):
+            shutil.rmtree(folder)
+            events.append("checkpoint_deleted", role="actor", checkpoint=folder.name, path=str(folder))
+    track(str(save), max(numbered(save)))
 
 
 def breakable(directory: Path) -> Path:

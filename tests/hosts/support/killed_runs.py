@@ -22,7 +22,8 @@ from megatron_rollout.runtime.ray_utils import process_stat, send_signal
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.events.log import read_events
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, path_of
+from trainer_hooks.frameworks.checkpoints.directories import path_of
+from trainer_hooks.runs.folders import completed
 
 GENERATE_S = 0.7
 #: A checkpoint has some hundred items.
@@ -127,7 +128,7 @@ class KilledRun:
 
     def complete(self):
         """Return the rollouts whose checkpoints are complete for all roles, by the files alone."""
-        return set.intersection(*(set(finish_times(self.directory / role)) for role in self.roles))
+        return set.intersection(*(set(dict(completed(self.directory / role))) for role in self.roles))
 
     def hold(self, kills):
         """Keep the run from getting far beyond a kill that is yet to come."""

@@ -9,6 +9,7 @@ from cells import cells_of, rollout_data
 
 from trainer_hooks.cells.ranks.state import live_optimizer_state, named_tensors
 from trainer_hooks.frameworks.checkpoints import directories
+from trainer_hooks.runs import folders
 
 ASYNC = "--save-interval", "1", "--async-save", "--use-persistent-ckpt-worker"
 
@@ -91,7 +92,7 @@ def save_while_training(job, directory, *more, shares=True, isolated=True, **lay
         assert differing(at_save, group._one("optimizer_copy")), "training has changed the optimizer"
         (directory / "gate").touch()
         group.saver.complete_pending()
-    assert directories.tracked(directory / "saved") == 0
+    assert folders.tracked(directory / "saved") == 0
     return at_save
 
 

@@ -23,7 +23,7 @@ from tests.chaos.testbed.job import make_job, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import WORDS
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER
+from trainer_hooks.runs.folders import TRACKER
 
 CHECKOUT = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent
 GPUS = 2

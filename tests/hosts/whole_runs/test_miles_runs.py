@@ -112,7 +112,9 @@ def test_a_server_that_dies_within_the_broadcast_of_our_cell_costs_no_rollout(ex
     with run.launched("--control-port 0", STOPPED):
         run.until(lambda: run.events("committed"))
         (tmp_path / "fault").write_text("refit SIGKILL\n")
-        run.until_replaced(updates=2)
+        run.until(lambda: run.events("restored"))
+        trained = len(run.events("accepted"))
+        run.until(lambda: len(run.events("accepted")) > trained + 1)
         run.stop()
     assert [event["side"] for event in run.events("cell_dead")].count("rollout") == 1
     run.check_nothing_is_lost(run.events()[-1]["saved"])

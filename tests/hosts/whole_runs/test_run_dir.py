@@ -16,8 +16,8 @@ from safetensors.torch import load_file
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES
 from tests.chaos.testbed.nodes import local_nodes
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, tracked
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
+from trainer_hooks.runs.folders import completed, tracked
 
 pytestmark = pytest.mark.timeout(4 * LIMIT_S)
 TRAIN_ONLY = f"{SYNTHETIC} --debug-train-only"
@@ -47,7 +47,7 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
 
     with run.held_in(2) as wait, run.launched("", STOPPED):
         wait()
-        assert sorted(finish_times(run.saves)) == [0], "the first rollout measures the cost of a save"
+        assert sorted(dict(completed(run.saves))) == [0], "the first rollout measures the cost of a save"
         run.stop()
     assert run.plan()["Lean steps"].startswith("on") and (run.plan()["Low-memory logprobs"] == "on") == (
         FRAMEWORK == "slime"
@@ -75,16 +75,17 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
     assert run.metrics("train/lr-pg_0") == pytest.approx({n: 1e-3 if n < 2 else 1e-4 for n in range(9)})
     assert IS_MILES or list(run.metrics("lean/saved_time")) == [8], "the gain is known by the fifth rollout"
     assert run.metrics("perf/checkpoint_age").keys() == set(range(9))
-    assert sorted(finish_times(run.saves)) == [8] and run.events()[-1].kind == "run_finished"
+    assert sorted(dict(completed(run.saves))) == [8] and run.events()[-1].kind == "run_finished"
 
-    saved_at = finish_times(run.saves)
+    mark = run.saves / "iter_0000008/metadata.json"
+    saved_at = mark.stat().st_mtime
     run.launch(f"--lr 1e-4 --adam-beta2 0.5 --num-rollout 9 --save-hf {run.folder}/hf/{{rollout_id}}")
     exported = {
         name: tensor for file in run.folder.glob("hf/8/*.safetensors") for name, tensor in load_file(file).items()
     }
     trained = weights(run.saves, 8)["output_layer.weight"]
     assert torch.equal(exported["lm_head.weight"].float(), trained[: len(exported["lm_head.weight"])])
-    assert finish_times(run.saves) == saved_at and saved_options(run.saves, 8).lr == 1e-4
+    assert mark.stat().st_mtime == saved_at and saved_options(run.saves, 8).lr == 1e-4
     run.check_nothing_is_lost(8)
 
 
@@ -144,7 +145,7 @@ def test_a_branch_equals_its_parent_and_nothing_goes_back_in_place(experiment, t
     parent, branch = (experiment(TRAIN_ONLY, estimator, script) for _ in range(2))
     roles = f"--megatron-config-path {tmp_path}/roles.yaml" * (tmp_path / "roles.yaml").exists()
     parent.launch("")
-    assert f"--run-dir NEW_DIR --from {parent.run}:1" in refusal(parent, "--ckpt-step 1")
+    assert f"--run-dir NEW_DIR --from {parent.run}:N" in refusal(parent, "--ckpt-step 1")
 
     branch.launch(f"--from {parent.run}:1 {roles}")
     assert [event["rollout_id"] for event in branch.events("accepted")] == [2, 3]
@@ -166,8 +167,7 @@ def test_a_dry_run_prints_only_the_plan_and_harmful_changes_are_refused(experime
     run.launch(f"{smaller} --lr-decay-iters 12 --seed 7 --dry-run")
     assert "--seed 1234 (now 7)" in run.plan()["Changes"] and run.plan()["Next learning rate"].startswith("0.00025, ")
     assert "first-secret" not in run.log.read_text() and "consumed_train_samples" not in run.log.read_text()
-    new = f"--run-dir {run.folder}/new"
-    assert f"replace it by --from {run.run}" in refusal(run, f"--load {run.run} --ckpt-step 1", diff=new)
+    assert f"replace it by --from {run.run}" in refusal(run, f"--run-dir {run.folder}/new --load {run.run}")
     assert "pass --lr-decay-iters 12" in refusal(run, smaller, diff=f"--load {run.saves}")
 
 
@@ -208,7 +208,7 @@ def test_a_full_disk_costs_recovery_saves_and_never_the_last_checkpoint(experime
             wait_for_last()
             assert tracked(run.saves) == 0 and [path.name for path in run.saves.glob("iter_*")] == ["iter_0000000"]
             assert not run.events("cell_dead", "launch_ended")
-        assert list(finish_times(run.saves)) == [0] and "--recovery-save-interval 0" in run.log.read_text()
+        assert list(dict(completed(run.saves))) == [0] and "--recovery-save-interval 0" in run.log.read_text()
         subprocess.run(["mount", "-o", "remount,size=64m", run.run], check=True)
         run.launch("--dry-run")
         assert run.plan()["Loads"] == f"the checkpoint {run.saves}/iter_0000000"

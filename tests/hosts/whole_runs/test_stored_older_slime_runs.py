@@ -12,7 +12,8 @@ from tests.chaos.testbed.job import ANSWERS, PROMPTS
 from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import WORDS
 from trainer_hooks.audit import audit
-from trainer_hooks.frameworks.checkpoints.directories import position_file, tracked
+from trainer_hooks.frameworks.checkpoints.directories import position_file
+from trainer_hooks.runs.folders import tracked
 
 pytestmark = [pytest.mark.only("slime-v0.4.0"), pytest.mark.timeout(2 * LIMIT_S)]
 

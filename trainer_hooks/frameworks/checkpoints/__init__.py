@@ -1,7 +1,7 @@
 """Saves and resumes of slime and Miles with trainer cells.
 
-Start with `resume.choose_start`, which decides what a launch loads, and `destinations.py`, which decides where it may
-write. Both also apply without cells. `retention.py` decides what a run may then delete or overwrite.
+`runs/directory.py` decides which checkpoint a run continues, and `resume.choose_start` makes a launch load it.
+`destinations.py` decides where that launch may write, also without cells, and `retention.py` what it may then delete.
 
 Most modules run in the driver. `record.py`, `background.py` and `loading.py` run in the train actors, and
 `open_samples.py` where the rollout function does. `optimizer_options.py` has a part for the train actors.

@@ -17,9 +17,9 @@ from typing import Any, NotRequired, TypedDict
 
 from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.events.formats import ADAPTER_STATE_FORMAT, check_format
-from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import ADAPTER_MARK
 
 #: PEFT ignores an adapter's tensors unless their names begin with this.
 PEFT_PREFIX = "base_model.model."

@@ -16,13 +16,13 @@ from pathlib import Path
 
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import (
-    MARK,
     holds_adapter,
     open_samples_file,
     path_of,
     refresh,
     saved_position,
 )
+from trainer_hooks.runs.folders import MARK
 
 #: torch's list of the byte ranges in which the shards hold each tensor.
 _INDEX = ".metadata"

@@ -1,12 +1,9 @@
-"""Decide where a launch may write: only over its own checkpoints and exports. Only `lock_saves` changes a file.
-
-A role may save in a directory that has no complete checkpoint, that it loads from, or whose checkpoints its event log
-knows, but a new run may not begin before the last of them. An export may replace one that the same run has written.
-"""
+"""Keep a launch from writing over another run's checkpoints and exports. Only `lock_saves` changes a file."""
 
 from __future__ import annotations
 
 import glob
+import itertools
 import os
 import re
 from argparse import Namespace
@@ -16,14 +13,12 @@ from typing import IO
 
 from megatron_rollout.config.flags import ConfigError, raise_if
 from megatron_rollout.runtime.directories import lock
-from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory
-from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
-from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
-from trainer_hooks.frameworks.checkpoints.refusals import new_directories
+from trainer_hooks.frameworks.checkpoints.refusals import choices, new_directories
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import saving_roles
+from trainer_hooks.runs.directory import RunDirectory
+from trainer_hooks.runs.folders import completed, is_finished, is_same_directory, numbered, tracker_of
 
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}")
 #: One of these files shows that a Hugging Face model is complete.
@@ -38,48 +33,78 @@ _locks: dict[Path, IO[bytes]] = {}
 
 
 def check_destinations(
-    roles: Mapping[str, Namespace], history: History, first_rollout: int, *, exports_at_once: bool
+    roles: Mapping[str, Namespace], run: RunDirectory, last: int, *, resumes: bool, exports_at_once: bool
 ) -> None:
-    """Raise ConfigError if a launch that begins with `first_rollout` could write over another run's files.
+    """Raise ConfigError if a launch that goes on after rollout `last` could write over another run's files.
 
     Args:
-        roles: The options of each role, before a resume has changed what it loads.
-        history: The run's event log, which is empty for a new run and without cells.
-        exports_at_once: Whether the launch may export the checkpoint that it loads.
+        roles: The options with which each role loads.
+        resumes: Whether the launch loads a checkpoint of `run`.
+        exports_at_once: Whether it may export that checkpoint.
     """
     actor = roles["actor"]
-    if view(actor).scratch_dir:  # Its directory is marked as one that later runs overwrite.
+    if view(actor).scratch_dir or not _saves(actor):  # A scratch directory is marked as one that later runs overwrite.
         return
-    problems = [
-        _explain_checkpoints(role, args, actor)
-        for role, args in roles.items()
-        if _saves(args) and _has_checkpoint(args) and not _owns_checkpoints(args, history)
-    ]
-    raise_if(problems)
-    if not _saves(actor):
-        return
-    if not history.trained_by and (later := complete_after(roles, first_rollout - 1)):  # A resume has its own check.
-        raise ConfigError([_explain_later(actor, first_rollout, later[-1])])
-    for rollout, export in _exports_from(view(actor).save_hf or "", first_rollout - exports_at_once):
-        if not _owns_export(actor, rollout):
+    problems = (_save_problem(role, roles, run, last, resumes) for role in roles if _saves(roles[role]))
+    raise_if(itertools.islice(filter(None, problems), 1))
+    for rollout, export in _exports_from(view(actor).save_hf or "", last + 1 - exports_at_once):
+        if not _owns_export(actor, run, rollout):
             problem = f"--save-hf {actor.save_hf} would replace the model in {export}, which this run has not exported"
             raise ConfigError([f"{problem}. Pass a new --save-hf, or delete that model."])
 
 
-def complete_after(roles: Mapping[str, Namespace], rollout: int) -> list[int]:
-    """Return the later rollouts than `rollout` of which the --save of each role has a complete checkpoint, of any run."""
-    found = {role: _complete_in(view(args).save or "") for role, args in roles.items()}
-    later = sorted(number for number in set().union(*found.values()) if number > rollout)
-    return [n for n in later if all(n in found.get(role, ()) for role in saving_roles(next(iter(roles.values())), n))]
+def _save_problem(role: str, roles: Mapping[str, Namespace], run: RunDirectory, last: int, resumes: bool) -> str:
+    """Return why a role must not write to its --save, or ""."""
+    args, save, adapter = roles[role], view(roles[role]).save, view(roles[role]).lora_adapter_path
+    name = "--save" if role == "actor" else "The critic's --save"
+    if original := run.original(save):
+        remedy = f"Delete the link {save}" if view(args).run_dir else "Pass a new --save"
+        problem = f"{run.path} is a copy of the run in {original}, which saves in {Path(save).resolve()}"
+        return f"{problem}. {remedy}, so that the copy only loads from there."
+    load = save if adapter and Path(adapter).resolve().is_relative_to(Path(save).resolve()) else view(args).load
+    is_in_place = is_same_directory(load, save)
+    for folder in run.foreign_checkpoints(role, save, last, load):
+        if not is_in_place:
+            break
+        if resumes:
+            problem = (
+                f"{folder} is not in the event log of {run.path}: another run has written it, or the log ends early"
+            )
+            return (
+                f"{problem}. To resume the run after rollout {last}, move it away. {choices(args, roles['actor'].save)}"
+            )
+        if is_paired(roles, int(folder.name[-7:])):  # Otherwise no launch could continue it.
+            return (
+                f"The run would begin with rollout {last + 1}, but {folder} is complete, and no launch goes back in "
+                f"place. To begin a branch, pass {new_directories(args)}. To continue, leave out --ckpt-step, --finetune "
+                f"and --start-rollout-id, and let {tracker_of(save)} hold {int(folder.name[-7:])}."
+            )
+    else:
+        is_runs = any(is_same_directory(save, event.get("save")) for event in run.loaded.values())
+        # Miles alone saves only an adapter's folder for LoRA. A save would hide a converted model.
+        if is_in_place or is_runs or not (_adapters_in(save) or Path(save, "release").is_dir()):
+            return ""
+    remedy = f"--load {save}" if role == "actor" else f"it as the critic's --load, with --load {roles['actor'].save}"
+    if adapters := _adapters_in(save):
+        remedy = f"--lora-adapter-path {adapters[-1].parent}"
+    elif not tracker_of(save).exists():
+        remedy += f", and restore {tracker_of(save)}"
+    return (
+        f"{name} {save} has the checkpoints of another run, which this launch would overwrite. Pass "
+        f"{new_directories(args, of_log=False)}, or delete them. To continue from them, pass {remedy}."
+    )
 
 
-def _complete_in(directory: str) -> set[int]:
-    """Only the tracker file shows that a checkpoint of FSDP or of the legacy format is complete."""
-    marked = {rollout for rollout in finish_times(directory) if directories.is_complete(directory, rollout)}
-    latest = directories.latest_in(directory)
-    return {
-        rollout for rollout in {*marked, latest} if rollout is not None and not directories.is_torn(directory, rollout)
-    }
+def _adapters_in(save: str) -> list[Path]:
+    return sorted(Path(save).glob("iter_*/adapter/adapter_megatron_*.pt"))
+
+
+def is_paired(roles: Mapping[str, Namespace], rollout: int) -> bool:
+    """Return whether each role that saves a rollout has a complete checkpoint of it, of any run, in its --save."""
+    saves = (
+        view(roles[role]).save if role in roles else "" for role in saving_roles(next(iter(roles.values())), rollout)
+    )
+    return all(save and is_finished(Path(save, f"iter_{rollout:07d}")) for save in saves)
 
 
 def has_export(folder: str) -> bool:
@@ -96,15 +121,6 @@ def staging_folders(folder: str) -> tuple[Path, Path]:
     """Return where an export to `folder` is written at first: if that folder does not exist yet, and if it does."""
     path = Path(os.path.abspath(folder))
     return path.with_name(f".{path.name}.partial"), path / ".partial"
-
-
-def _explain_later(actor: Namespace, first_rollout: int, later: int) -> str:
-    """Return that a run which begins with `first_rollout` would overwrite or hide the checkpoint of `later`."""
-    return (
-        f"The run would begin with rollout {first_rollout}, but --save {actor.save} has a complete checkpoint of rollout "
-        f"{later}, and no launch goes back in place. To begin a branch, pass {new_directories(actor)}. To continue, leave "
-        f"out --ckpt-step, --finetune and --start-rollout-id, and let {directories.tracker_of(actor.save)} hold {later}."
-    )
 
 
 def lock_saves(roles: Mapping[str, Namespace]) -> None:
@@ -128,77 +144,33 @@ def _saves(args: Namespace) -> bool:
     return bool(options.save and has_occasion and options.num_rollout != 0 and not options.debug_rollout_only)
 
 
-def _has_checkpoint(args: Namespace) -> bool:
-    """Return whether a role's --save has a complete checkpoint of any run, or a converted model that a save would hide."""
-    directory = view(args).save
-    if _complete_in(directory):
-        return True
-    if any(Path(directory).glob("iter_*/adapter/adapter_megatron_*.pt")):
-        # That is all that Miles alone saves for LoRA. For cells, it is the beginning of a save.
-        return not any(is_same_directory(directory, path) for path in _all_launches(args).save_directories["actor"])
-    return Path(directory, "release").is_dir()
-
-
-def _owns_checkpoints(args: Namespace, history: History) -> bool:
-    """Return whether a role may continue the checkpoints in its --save."""
-    options = view(args)
-    adapter = options.lora_adapter_path
-    if adapter and Path(adapter).resolve().is_relative_to(Path(options.save).resolve()):
-        return True
-    return is_same_directory(options.load, options.save) or history.knows(options.save)
-
-
-def _explain_checkpoints(role: str, args: Namespace, actor: Namespace) -> str:
-    """Return that a role's --save has another run's checkpoints, and the user's choices."""
-    options = view(args)
-    name, option_to_load = "--save", f"--load {options.save}"
-    if role == "critic":
-        name, option_to_load = "The critic's --save", f"it as the critic's --load, with --load {actor.save}"
-    elif adapters := sorted(Path(options.save).glob("iter_*/adapter")):
-        option_to_load = f"--lora-adapter-path {adapters[-1]}"
-    if finish_times(options.save) and not directories.tracker_of(options.save).exists():
-        option_to_load += f", and restore {directories.tracker_of(options.save)}"
-    return (
-        f"{name} {options.save} has the checkpoints of another run, which this launch would overwrite. Pass "
-        f"{new_directories(args, of_log=False)}, or delete them. To continue from them, pass {option_to_load}."
-    )
-
-
 def _exports_from(template: str, first_rollout: int) -> Iterator[tuple[int | None, str]]:
     """Yield each export that the --save-hf `template` names for `first_rollout` or later, with its rollout if it has one."""
     parts = _PLACEHOLDER.split(template)
-    numbered = re.compile(r" *(\d+)".join(map(re.escape, parts)))
+    pattern = re.compile(r" *(\d+)".join(map(re.escape, parts)))
     for folder in filter(has_export, sorted(glob.glob("*".join(map(glob.escape, parts))))):
         if len(parts) == 1:
             yield None, folder
-        elif (match := numbered.fullmatch(folder)) and int(match[1]) >= first_rollout:
+        elif (match := pattern.fullmatch(folder)) and int(match[1]) >= first_rollout:
             yield int(match[1]), folder
 
 
-def _owns_export(actor: Namespace, rollout: int | None) -> bool:
+def _owns_export(actor: Namespace, run: RunDirectory, rollout: int | None) -> bool:
     """Return whether this run has saved `rollout`, or for None any, with the same --save-hf.
 
-    Its log or its checkpoints' options say so. If the run has been moved, its exports must have moved with its checkpoints.
+    Its log or a checkpoint's options say so. If the run has been moved, its exports must have moved with its checkpoints.
     """
-    log = _all_launches(actor)
-    saves = list(log.exports)
-    for directory in {actor.save, *log.save_directories["actor"]}:
-        for folder in Path(directory).glob("iter_" + "[0-9]" * 7):
-            if (options := saved_options(directory, number := int(folder.name.removeprefix("iter_")))) is not None:
-                saves.append((number, vars(options).get("save", ""), vars(options).get("save_hf", "")))
+    events = (run.loaded.get((launch, "actor")) for number, launch in run.exports if rollout in (None, number))
+    saves = [(event.get("save"), event.get("exports")) for event in events if event]
+    has_checkpoint = any(completed(actor.save)) or bool(_adapters_in(actor.save))
+    numbers = list(numbered(actor.save))[:3] if rollout is None else [rollout]  # The newest may be unfinished.
+    for options in filter(None, (saved_options(actor.save, number) for number in numbers)):
+        saves.append((vars(options).get("save"), vars(options).get("save_hf")))
     if not saves:  # FSDP's checkpoints and adapters hold no options.
-        return rollout is None and _has_checkpoint(actor)
-    relative = os.path.relpath(actor.save_hf, actor.save) if _has_checkpoint(actor) else None
+        return rollout is None and has_checkpoint
+    relative = os.path.relpath(actor.save_hf, actor.save) if has_checkpoint else None
     return any(
         is_same_directory(template, actor.save_hf) or os.path.relpath(template, save) == relative
-        for number, save, template in saves
-        if save and template and rollout in (None, number)
+        for save, template in saves
+        if save and template
     )
-
-
-def _all_launches(args: Namespace) -> LogReplay:
-    """Replay the event logs of a run with cells, including those that it set aside when it started over."""
-    if not (view(args).num_trainer_cells and view(args).output_dir):
-        return LogReplay(())
-    log = Path(args.output_dir, "events.jsonl")
-    return LogReplay(readable_events([*earlier_logs(log), log]))

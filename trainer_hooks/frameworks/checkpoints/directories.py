@@ -1,7 +1,4 @@
-"""Read the state of checkpoint directories, which hold Megatron's checkpoints or those of `adapters.py`.
-
-The frameworks number their checkpoints by rollout.
-"""
+"""The files that slime and Miles keep in --save, and the state of its disk. `runs/folders.py` lists the checkpoints."""
 
 from __future__ import annotations
 
@@ -17,18 +14,12 @@ from megatron_rollout.runtime.directories import write_atomically
 from megatron_rollout.runtime.threads import in_daemon_thread, wait_until
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.migrations.position_folders import flat_position
+from trainer_hooks.runs.folders import ADAPTER_MARK, ADAPTER_TRACKER, MARK, TRACKER, PathLike, tracked, tracker_of
 
-#: Megatron truncates and rewrites this file after a checkpoint is complete.
-TRACKER = "latest_checkpointed_iteration.txt"
 #: Names the script's last complete checkpoint, whereas the tracker file may name a recovery checkpoint.
 SCRIPT_TRACKER = "latest_script_iteration.txt"
 #: megatron-core 0.21 loads the checkpoint that this file names, and reads the tracker file only if this one is missing.
 _TRAIN_STATE = "latest_train_state.pt"
-#: The last file of a distributed checkpoint.
-MARK = "metadata.json"
-#: The tracker and the last file for LoRA. Given Megatron's tracker, Miles alone would look for a whole model, and fail.
-_ADAPTER_TRACKER = "latest_adapter_iteration.txt"
-ADAPTER_MARK = "trainer_state.json"
 OPEN_SAMPLES_FILES = "rollout/open_samples_*.pickle"
 #: The size and the timeout of the test write that finds out whether a disk is full.
 _PROBE_BYTES = 1 << 20
@@ -49,7 +40,7 @@ class SaveReport(NamedTuple):
     error: str = ""
 
 
-def path_of(directory: str, rollout: int) -> Path:
+def path_of(directory: PathLike, rollout: int) -> Path:
     """Return the folder of a rollout's checkpoint."""
     return Path(directory, f"iter_{rollout:07d}")
 
@@ -101,21 +92,9 @@ def lacks_room(directory: str) -> bool:
     return False
 
 
-def is_same_directory(first: str | None, second: str | None) -> bool:
-    """Return whether both paths are given and lead to the same directory."""
-    return first is not None and second is not None and Path(first).resolve() == Path(second).resolve()
-
-
-def tracker_of(directory: str) -> Path:
-    """Return the file that names the latest checkpoint."""
-    if Path(directory, _ADAPTER_TRACKER).exists() and not Path(directory, TRACKER).exists():
-        return Path(directory, _ADAPTER_TRACKER)
-    return Path(directory, TRACKER)
-
-
 def tracks_adapters(directory: str | None) -> bool:
     """Return whether a LoRA run in cells has saved in `directory`, even if its latest checkpoint is gone."""
-    return bool(directory) and tracker_of(str(directory)).name == _ADAPTER_TRACKER
+    return bool(directory) and tracker_of(str(directory)).name == ADAPTER_TRACKER
 
 
 def holds_adapter(directory: str, rollout: int) -> bool:
@@ -123,26 +102,10 @@ def holds_adapter(directory: str, rollout: int) -> bool:
     return os.path.exists(path_of(directory, rollout) / ADAPTER_MARK)
 
 
-def tracked(directory: str | None) -> int | None:
-    """Return the rollout that the tracker file names, or None if it is missing or holds no number."""
-    try:
-        return int(tracker_of(directory).read_text()) if directory else None
-    except (OSError, ValueError):  # A converted checkpoint says "release".
-        return None
-
-
-def latest_in(directory: str | None) -> int | None:
-    """Return the rollout that the tracker file names or, if that checkpoint was removed, the last finished one before it."""
-    latest = tracked(directory)
-    if directory is None or latest is None or path_of(directory, latest).is_dir():
-        return latest
-    return max((rollout for rollout in finish_times(directory) if rollout < latest), default=None)
-
-
 def track(directory: str, rollout: int) -> None:
     """Make the tracker file name the checkpoint of `rollout`."""
     if tracked(directory) != rollout:
-        name = _ADAPTER_TRACKER if holds_adapter(directory, rollout) else TRACKER
+        name = ADAPTER_TRACKER if holds_adapter(directory, rollout) else TRACKER
         Path(directory, _TRAIN_STATE).unlink(missing_ok=True)
         write_atomically(Path(directory, name), str(rollout))
 
@@ -157,26 +120,6 @@ def track_if_behind(directory: str, rollout: int) -> None:
     """Move the tracker file forward to a complete checkpoint, in case the saving cell died before updating that file."""
     if (tracked(directory) or 0) <= rollout:
         track(directory, rollout)
-
-
-def finish_times(directory: str) -> dict[int, float]:
-    """Return when each checkpoint in `directory` was finished, by rollout.
-
-    The legacy format has no completion marker, so the time of its first rank's folder is used.
-    """
-    times = {}
-    for name in (MARK, ADAPTER_MARK, "mp_rank_00*"):
-        for mark in Path(directory).glob(f"iter_*/{name}"):
-            number = mark.parent.name.removeprefix("iter_")
-            with contextlib.suppress(FileNotFoundError):  # The checkpoint is being deleted.
-                if number.isdigit() and (mark.is_dir() or mark.stat().st_size):
-                    times[int(number)] = mark.stat().st_mtime
-    return times
-
-
-def holds_checkpoints(directory: str | None) -> bool:
-    """Return whether `directory` has a training checkpoint of any run."""
-    return directory is not None and (tracked(directory) is not None or bool(finish_times(directory)))
 
 
 def written_at(directory: str, rollout: int) -> float | None:
@@ -195,22 +138,6 @@ def is_complete(directory: str, rollout: int) -> bool:
         return (path_of(directory, rollout) / MARK).stat().st_size > 0
     except OSError:
         return False
-
-
-def is_unmarked(directory: str, rollout: int) -> bool:
-    """Return whether a distributed checkpoint has shards, but lacks the file that marks it as complete."""
-    path = path_of(directory, rollout)
-    return any(path.glob("*.distcp")) and not (path / MARK).exists()
-
-
-def is_torn(directory: str, rollout: int) -> bool:
-    """Return whether a save stopped in the middle of a distributed checkpoint, or of overwriting one."""
-    path = path_of(directory, rollout)
-    if not (path / MARK).exists():
-        return is_unmarked(directory, rollout)
-    shards = [shard.stat() for shard in path.glob("*.distcp")]
-    finished = (path / MARK).stat().st_mtime
-    return any(shard.st_size == 0 and shard.st_mtime > finished for shard in shards)
 
 
 def mark_incomplete(directory: str, rollout: int) -> None:

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.frameworks.checkpoints import adapters, directories
-from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of, tracked
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.directory import run_name
+from trainer_hooks.runs.folders import is_same_directory, tracked
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +33,13 @@ def identity_of(directory: str, rollout: int) -> str | None:
         return _read(adapters.identity_of, path_of(directory, rollout))
     options = saved_options(directory, rollout)
     return None if options is None else Settings(options).checkpoint_identity
+
+
+def identity_in(folder: Path) -> str | None:
+    """Return the identity of the checkpoint in a folder of any trainer."""
+    return (
+        identity_of(str(folder.parent), int(folder.name[-7:])) if folder.name.startswith("iter_") else run_name(folder)
+    )
 
 
 def saved_options(directory: str, rollout: int) -> Namespace | None:

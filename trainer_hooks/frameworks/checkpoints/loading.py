@@ -6,9 +6,9 @@ import importlib
 import os
 
 from megatron_rollout.patches import Original, wrapper_of
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.runs.folders import TRACKER
 
 
 def load_chosen_checkpoint() -> None:

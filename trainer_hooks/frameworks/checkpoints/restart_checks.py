@@ -1,7 +1,4 @@
-"""Record what a launch begins with, and refuse a restart by the launcher that finds less than the failed launch had.
-
-Only a user's launch may begin a run with other weights.
-"""
+"""Refuse a restart by the launcher that would start over from other weights. Only a user's launch may do that."""
 
 from __future__ import annotations
 
@@ -13,45 +10,29 @@ from dataclasses import replace
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import output_option
+from trainer_hooks.runs.folders import TRACKER
 
 _WEIGHT_FILES = ("*.safetensors", "*.bin", "*.distcp", "mp_rank_*/*.pt")
 
 
-def note_missing_log(args: Namespace, path: Path) -> None:
-    """Raise ConfigError if this launch is a restart. It would begin a new run, and overwrite the checkpoints later."""
-    if RestartState.current().is_restart:
-        raise ConfigError(
-            [
-                f"The run in {output_option(args)} does not restart, because its event log {path} is gone. "
-                "Check that storage, and then run the same command."
-            ]
-        )
-
-
-def note_initial_weights(args: Namespace, roles: Mapping[str, Namespace]) -> None:
-    """Record which weights a launch begins with. Raise ConfigError if it is a restart, and they have changed."""
-    state = RestartState.current()
-    digest = hashlib.sha256(repr([_describe_weights(role_args) for role_args in roles.values()]).encode()).hexdigest()
-    if state.is_restart and state.initial_weights != digest:
-        loads = " and ".join(dict.fromkeys(str(view(role_args).load) for role_args in roles.values()))
-        raise ConfigError(
-            [
-                f"The run in {output_option(args)} has failed before its first checkpoint. It does not start "
-                f"over by itself, because {loads} holds other weights than those that it began with. To start over "
-                "from them, run the same command again."
-            ]
-        )
+def note_start(args: Namespace, roles: Mapping[str, Namespace] | None) -> None:
+    """Record the weights with which `roles` begin, or a resume. Raise ConfigError if a restart finds other weights."""
+    state, digest = RestartState.current(), ""
+    if roles is not None:
+        digest = hashlib.sha256(repr([_describe_weights(own) for own in roles.values()]).encode()).hexdigest()
+        if state.is_restart and state.initial_weights != digest:
+            loads = " and ".join(dict.fromkeys(str(view(own).load) for own in roles.values()))
+            problem = f"The run in {output_option(args)} has failed before its first checkpoint"
+            reason = (
+                f"It does not start over by itself, because {loads} holds other weights than those that it began with"
+            )
+            raise ConfigError([f"{problem}. {reason}. To start over from them, run the same command again."])
     replace(state, output_dir=args.output_dir, initial_weights=digest).make_current()
-
-
-def note_resume(args: Namespace) -> None:
-    """Record that a launch begins with a checkpoint."""
-    replace(RestartState.current(), output_dir=args.output_dir, initial_weights="").make_current()
 
 
 def _describe_weights(args: Namespace) -> list[tuple[str, int, int]]:

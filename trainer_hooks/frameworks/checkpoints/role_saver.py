@@ -20,16 +20,18 @@ from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints.destinations import has_export, has_finished_export, staging_folders
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport
-from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout, resumed_rollout
 from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings, saving_roles
+from trainer_hooks.runs.directory import RunDirectory
+from trainer_hooks.runs.folders import completed, tracked, tracker_of
 
 logger = logging.getLogger(__name__)
 
@@ -92,15 +94,19 @@ class RoleSaver:
         self._identity = settings.checkpoint_identity
         rollout = loaded_rollout(args)
         loaded = None if rollout is None else identity_of(options.load, rollout)
-        directories = {"save": options.save, "positions": settings.position_directory}
+        directories = {
+            "directory": cells.log.path.parent,
+            "save": options.save,
+            "positions": settings.position_directory,
+        }
         fields: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
         #: The folders of --save-hf that this driver may overwrite. The launcher has checked one without a placeholder.
         self._own_exports: set[str] = set()
         if exports := options.save_hf:
             fields["exports"] = os.path.abspath(exports)
             self._own_exports.update(filter(has_export, [exports]))
-        if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
-            fields["load_options"] = load_options
+        if settings.load_options is not None:
+            fields["load_options"] = settings.load_options
         if options.num_rollout is not None:
             fields["num_rollout"] = options.num_rollout
         if settings.options_digest:
@@ -109,27 +115,30 @@ class RoleSaver:
             "loaded", role=cells.role, rollout_id=rollout, identity=loaded, saves_as=self._identity, **fields
         )
         #: The identities in --save that need no warning, or no further one.
-        self._known = {None, self._identity, loaded}
+        self._known = {None, self._identity, loaded, *settings.earlier_drivers}
 
     @property
     def latest(self) -> int | None:
         """The rollout of the last checkpoint that this saver has completed, unless a full disk has cost it."""
         return None if (self._cells.role, self._latest) in self._pruner.freed else self._latest
 
-    def return_to(self, rollout: int, history: History) -> None:
-        """Point the tracker file of --save at the state that the run resumes from, once all roles have loaded `rollout`."""
-        if view(self._args).num_rollout == 0:  # A restarted evaluation continues its own log, but --save is the run's.
-            return
+    def return_to(self, rollout: int, is_new_run: bool) -> None:
+        """Leave nothing in --save that is later than `rollout`, once all roles have loaded that."""
         directory = view(self._args).save
-        self._known |= history.drivers - {""}
+        if (
+            not directory or view(self._args).num_rollout == 0
+        ):  # An evaluation has its own log, but --save is the run's.
+            return
         if (chosen := resumed_rollout(self._args, directory)) is not None:
             checkpoint_dirs.track(directory, chosen)
-        elif directory and history.saves_in_place(self._args, directory):  # The role has not loaded from there.
-            if earlier := [number for number in history.saved(directory) if number <= rollout]:
-                checkpoint_dirs.track(directory, max(earlier))
+        elif (
+            (latest := tracked(directory)) is not None and latest > rollout and not is_new_run
+        ):  # It has loaded another.
+            if (earlier := next((number for number, _ in completed(directory) if number <= rollout), None)) is not None:
+                checkpoint_dirs.track(directory, earlier)
             else:
-                set_aside(checkpoint_dirs.tracker_of(directory))
-        if self._pruner.set_aside_after(rollout):
+                set_aside(tracker_of(directory))
+        if self._pruner.set_aside_after(rollout, is_new_run):
             self._own_exports.clear()
 
     def save(
@@ -248,8 +257,8 @@ class RoleSaver:
             return results
         if view(self._args).async_save and not force_sync:
             self._pending = save
-        elif view(self._args).ckpt_format == "torch" and checkpoint_dirs.tracked(directory) == rollout_id:
-            self._note_complete(save)  # Only the tracker shows that a checkpoint of the legacy format is complete.
+        elif view(self._args).ckpt_format == "torch" and tracked(directory) == rollout_id:
+            self._record(save, SaveReport(frozenset([rollout_id])))  # Only the tracker file shows that it is complete.
         return results
 
     def _spare_export(self, rollout_id: int) -> None:
@@ -352,6 +361,8 @@ class RoleSaver:
         """Report a complete checkpoint, so that its cost is measured and the checkpoints that it replaces are deleted."""
         role = self._cells.role
         self._latest = save.rollout_id
+        with optional_file(run_dir := self._cells.log.path.parent):  # The log also says where the checkpoint is.
+            RunDirectory.link(run_dir, role, view(self._args).save)
         write_s = 0.0
         if view(self._args).async_save:
             write_s = time.monotonic() - save.began - save.stall_s
@@ -366,7 +377,7 @@ class RoleSaver:
 
     def _warn_if_shared(self, directory: str) -> None:
         """Warn if another run was the last to save in `directory`. The lock does not keep out the framework alone."""
-        latest = checkpoint_dirs.tracked(directory)
+        latest = tracked(directory)
         identity = None if latest is None else identity_of(directory, latest)
         if identity not in self._known:
             self._known.add(identity)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from argparse import Namespace
 
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.frameworks.seam.settings import roles as role_names
+from trainer_hooks.runs.folders import completed, critic_directory, is_same_directory, tracked
 
 logger = logging.getLogger(__name__)
 
@@ -31,11 +31,6 @@ def _given_options(args: Namespace) -> dict[str, Namespace]:
     return {role: adapter().role_options(args, role) for role in role_names(args)}
 
 
-def critic_directory(directory: str) -> str:
-    """Return the critic's default directory beside the actor's, as Miles names it."""
-    return f"{directory.rstrip('/')}_critic"
-
-
 def paired_checkpoints(actor: Namespace, critic: Namespace) -> str | None:
     """Return the directory of the critic that was trained with the checkpoint in the actor's --load, or None.
 
@@ -45,7 +40,7 @@ def paired_checkpoints(actor: Namespace, critic: Namespace) -> str | None:
     if latest is None or (view(actor).finetune and not in_place):
         return None
     directory = critic.save if in_place else critic_directory(actor.load)
-    is_paired = tracked(directory) is not None and any(rollout <= latest for rollout in finish_times(directory))
+    is_paired = tracked(directory) is not None and any(rollout <= latest for rollout, _ in completed(directory))
     return directory if is_paired else None
 
 

@@ -10,12 +10,13 @@ from typing import Any
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.config_summary import changed_settings, summarize_config
 from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, is_same_directory, path_of, tracker_of
+from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices, new_directories
 from trainer_hooks.frameworks.checkpoints.roles import paired_checkpoints
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import is_same_directory, tracker_of
 
 #: Megatron's options that decide what the weights compute.
 _MODEL_OPTIONS = """

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from argparse import Namespace
 from typing import Protocol
 
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.events.log import iter_events
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
-from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.checkpoints.resume import find_start, read_run
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
@@ -46,8 +47,9 @@ class CannotSave(RuntimeError):
 def can_restart() -> bool:
     """Return whether the run has a checkpoint to restart from, or its live cells could save one now."""
     actor = live_groups["actor"]
-    if History(iter_events(actor.run.log.path)).resume_point(actor.args) is not None:
-        return True
+    with contextlib.suppress(ConfigError):
+        if find_start(actor.args, read_run(actor.args)).resumes:
+            return True
     rollout = last_trained()
     try:
         check_savable(groups_in(rollout), rollout)

@@ -20,8 +20,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import Event, EventLog
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
-from trainer_hooks.frameworks.checkpoints.history import History
-from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
+from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
@@ -57,7 +56,7 @@ class Run(RunBase[TrainGroup]):
         path = Path(directory) / "events.jsonl"
         log = EventLog(path, outlast_failures=True)
         earlier = earlier_logs(path)
-        self.history = History(log.recovered, ledger=Ledger(readable_events(earlier)))
+        self.history = LogReplay(log.recovered, ledger=Ledger(readable_events(earlier)))
         self.is_first_launch = self.history.first is None and not earlier
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
@@ -152,10 +151,10 @@ class Run(RunBase[TrainGroup]):
     def roll_back(self, next_rollout: int) -> None:
         """In a resumed run, log that the steps from `next_rollout` on are rolled back and will be trained again."""
         history = self.history
+        for saver in self.savers:
+            saver.return_to(next_rollout - 1, history.first is None)
         if history.first is None:
             return
-        for saver in self.savers:
-            saver.return_to(next_rollout - 1, history)
         steps = {role: history.last_step(role, next_rollout) for role in (*self.roles, *self.arbiter.committed)}
         checkpoint = f"iter_{next_rollout - 1:07d}" if next_rollout else None
         if checkpoint is not None:  # The framework may save asynchronously. Loading has proved this one complete.

@@ -21,6 +21,7 @@ from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.command_line import options_in
+from trainer_hooks.frameworks.options.path_options import DUMPS, STAGING
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_optimizer
@@ -29,7 +30,7 @@ from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_
 _NOT_COMPARED = (
     *NAMES,
     *("critic_load", "critic_save", "save", "run_dir", "output_dir", "from_run", "dry_run", "megatron_config_path"),
-    *("stop_by", SETTINGS),
+    *("stop_by", SETTINGS, *DUMPS, *STAGING),
 )
 #: The plugin replaces these after parsing, so the options in a checkpoint up to 0.7.0 do not show what was given.
 _REPLACED = """data_source_path custom_megatron_init_path custom_rollout_log_function_path custom_tis_function_path

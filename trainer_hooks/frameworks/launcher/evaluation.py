@@ -17,6 +17,8 @@ from trainer_hooks.frameworks.seam.option_view import view
 
 logger = logging.getLogger(__name__)
 
+_NAME = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+
 
 def give_schedule(args: Namespace) -> None:
     """Before the framework's validation, give such a launch a schedule of one step, as Megatron rejects one of none."""
@@ -26,11 +28,16 @@ def give_schedule(args: Namespace) -> None:
         vars(args).update(weight_decay_incr_style="constant", start_weight_decay=None, end_weight_decay=None)
 
 
+def evaluation_directory(run_dir: str) -> str:
+    """Return where such a launch writes, apart from the run that it evaluates."""
+    state = RestartState.current()
+    return state.output_dir if state.is_restart else f"{run_dir}/evaluations/{_NAME}"
+
+
 def separate_evaluation_outputs(args: Namespace) -> None:
     """Give such a launch with cells its own event log, and keep its --save-hf off any model. Raise ConfigError."""
     options, state = view(args), RestartState.current()
-    new = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
-    args.output_dir = state.output_dir if state.is_restart else new  # An --output-dir before the script still wins.
+    args.output_dir = evaluation_directory(args.output_dir)
     logger.warning("--num-rollout 0 loads --load %s, resumes no run, and logs to %s.", options.load, args.output_dir)
     if not options.save_hf:
         return

@@ -2,87 +2,125 @@
 
 from __future__ import annotations
 
+import argparse
+import logging
 import os
 from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.arguments import RunPoint
-from trainer_hooks.frameworks.checkpoints.branches import Checkpoint, checkpoints_in, resolve
-from trainer_hooks.frameworks.checkpoints.directories import (
-    holds_checkpoints,
-    is_same_directory,
-    path_of,
-    position_file,
-    tracked,
-)
-from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
-from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, readable_events
+from trainer_hooks.arguments import RunPoint, run_point
+from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file, track
+from trainer_hooks.frameworks.checkpoints.identity import identity_in, loaded_rollout
+from trainer_hooks.frameworks.checkpoints.load_options import given, holds_model, initial_load, resumes_itself
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.resume import Start, has_lost_position
-from trainer_hooks.frameworks.checkpoints.roles import critic_directory
-from trainer_hooks.frameworks.launcher.run_dir import Command
+from trainer_hooks.frameworks.launcher.command_line import options_in, typed_words
+from trainer_hooks.frameworks.launcher.run_dir import last, writable
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.directory import Checkpoint, RunDirectory, checkpoints_in, resolve
+from trainer_hooks.runs.folders import holds_checkpoints, is_same_directory, tracked
 
-_OTHER_ORIGINS = ("--ckpt-step", "--start-rollout-id", "--finetune", "--critic-load")
+logger = logging.getLogger(__name__)
+
+_OTHER_ORIGINS = ("--load", "--ckpt-step", "--start-rollout-id", "--finetune", "--critic-load")
 
 
-def parse_with_branch[T](parse: Callable[[], T], command: Command) -> T:
-    """Call `parse`, which is the framework's parser, with the checkpoint of --from in place of what the script loads."""
-    if command.source is None or not (branch := _branch(command, command.source)):
-        return parse()
+def parse_with_origin[T](parse: Callable[[], T]) -> T:
+    """Call `parse`, which is the framework's parser, with what the launch begins with in place of an empty --load."""
+    typed, branch = dict(options_in(typed_words)), {}
+    if checkpoint := _named_checkpoint(typed):
+        branch = {role: (_loadable(role, folder), checkpoint.rollout) for role, folder in checkpoint.folders.items()}
 
     def choose(args: Namespace) -> None:
-        """Load as a resume would. The script's load options describe its initial weights."""
-        vars(args).update(load=branch["actor"].directory, ckpt_step=None, finetune=False)
-        args.no_load_optim = view(args).no_save_optim or "--no-load-optim" in command.users
-        args.no_load_rng = view(args).no_save_rng or "--no-load-rng" in command.users
-        Settings(args).branch = {role: (directory, rollout) for role, (directory, rollout) in branch.items()}
-        Settings(args).resumes_run = True
+        if branch:  # It loads as a resume would. The script's load options describe its initial weights.
+            vars(args).update(load=branch["actor"][0], ckpt_step=None, finetune=False)
+            args.no_load_optim = view(args).no_save_optim or "--no-load-optim" in typed
+            args.no_load_rng = view(args).no_save_rng or "--no-load-rng" in typed
+            Settings(args).branch, Settings(args).resumes_run = branch, True
+        elif not holds_model(view(args).load) and (load := initial_load()):
+            logger.warning("The last --load has no checkpoint to resume from, so the initial weights are in %s.", load)
+            args.load = load
 
-    with adapter().around_validation(choose, lambda args: setattr(args, "start_rollout_id", None)):
+    if not (branch or given("--load")[1:]):
+        return parse()
+    with adapter().around_validation(
+        choose, lambda args: vars(args).update({"start_rollout_id": None} if branch else {})
+    ):
         return parse()
 
 
-def _branch(command: Command, source: RunPoint) -> dict[str, Checkpoint]:
-    """Return each role's checkpoint in `source`, or {} once the run has its own."""
-    if not command.run_dir:
-        raise ConfigError([f"--from {source} begins a new run, which needs a directory; add {RUN_DIR} NEW_DIR"])
-    actor, log = checkpoints_in(command.run_dir), Path(command.run_dir, "events.jsonl")
-    if all(map(holds_checkpoints, (actor, *filter(os.path.isdir, [critic_directory(actor)])))):
-        if not log.exists():
-            raise ConfigError([f"--from {source} begins a new run, but {actor} has checkpoints; pass a new {RUN_DIR}"])
-        return {}
-    for flag in command.users.keys() & {*_OTHER_ORIGINS, "--load"}:
+def _named_checkpoint(typed: dict[str, list[str]]) -> Checkpoint | None:
+    """Return the checkpoint of --from until the run has its own, and for an evaluation also that one."""
+    directory, only_evaluates = last(RUN_DIR), bool(last(RUN_DIR)) and last("--num-rollout") == "0"
+    if not (given("--from") or only_evaluates):
+        return None
+    if not directory:
+        raise ConfigError([f"--from {last('--from')} begins a new run, which needs a directory; add {RUN_DIR} NEW_DIR"])
+    try:
+        source = run_point(last("--from")) if given("--from") else None
+    except argparse.ArgumentTypeError as error:
+        raise ConfigError([f"--from: {error}"]) from None
+    run, step = RunDirectory(directory, identity_in), last("--ckpt-step")
+    if (run.first is not None or source is None) and any(run.checkpoints()):
+        own = RunPoint(os.path.abspath(directory), int(step) if step.isdecimal() else None)
+        return resolve(own, identity_in) if only_evaluates else None
+    if source is None:
+        if "--load" in typed:
+            return None
+        remedy = (
+            "Check that path. To evaluate another model, add --from RUN or --load MODEL, or --load= for the initial one"
+        )
+        raise ConfigError([f"--num-rollout 0: {RUN_DIR} {directory} has no checkpoint. {remedy}."])
+    for flag in typed.keys() & set(_OTHER_ORIGINS):
         raise ConfigError([f"--from {source} already says what the run begins with; leave out {flag}"])
     if source.rollout is None and RestartState.current().is_restart:  # The other run may have saved since.
-        rollout, _ = LogReplay(readable_events([log])).origins.get("actor", (None, None))
-        source = source._replace(rollout=rollout)
-    return resolve(source)
+        source = source._replace(rollout=run.origins.get("actor", (None, None))[0])
+    return resolve(source, identity_in)
 
 
-def check_origin(args: Namespace, start: Start, command: Command) -> None:
+def _loadable(role: str, folder: Path) -> str:
+    """Return a --load with a checkpoint. The frameworks need a tracker file there, which a copy may lack."""
+    if tracked(folder.parent) is not None:
+        return str(folder.parent)
+    (links := Path(writable(last(RUN_DIR)), f"origin_{role}").absolute()).mkdir(parents=True, exist_ok=True)
+    for path in (folder, folder.with_name("rollout")):
+        (links / path.name).unlink(missing_ok=True)
+        (links / path.name).symlink_to(path)
+    track(str(links), int(folder.name[-7:]))
+    return str(links)
+
+
+def _needed_load() -> str:
+    """Return the --load that must hold a model: any but a --save, and the script's only one while that is empty."""
+    *earlier, load = given("--load")[: -1 if given(RUN_DIR) else None] or [""]
+    has_other_files = os.path.isdir(load) and os.listdir(load) and not Path(load, "config.json").exists()
+    is_meant = "--load" in dict(options_in(typed_words)) or earlier or has_other_files
+    return load if is_meant and not resumes_itself(load) else ""
+
+
+def check_origin(args: Namespace, start: Start) -> None:
     """Raise ConfigError if a run without its own checkpoint would begin with something else than its command selects."""
-    if any((start.sources or {}).values()) or view(args).debug_rollout_only:
-        return
     actor = start.roles["actor"]
+    if start.sources or Settings(actor).resumes_from or view(args).debug_rollout_only:
+        return
     if Settings(args).branch:
-        return _check_branch(args, start, str(command.source))
-    options = view(actor)
+        return _check_branch(args, start, last("--from") or last(RUN_DIR))
+    options, load = view(actor), _needed_load()
     is_in_place = is_same_directory(options.load, options.save) and holds_checkpoints(options.load)
-    is_loaded = is_same_directory(options.load, command.load) and os.path.isdir(options.load)
-    if command.load and not (is_loaded or is_in_place):
+    if load and not (is_in_place or (is_same_directory(options.load, load) and os.path.isdir(load))):
         hint = f"To begin with a run's checkpoint, pass --from RUN[:N] with {RUN_DIR}"
-        if holds_checkpoints(checkpoints_in(command.load)):
-            hint = f"To begin with that run's checkpoint, replace it by --from {command.load}[:N]"
-        problem = f"--load {command.load} holds no model that {adapter().package} would load"
+        if holds_checkpoints(checkpoints_in(load)):
+            hint = f"To begin with that run's checkpoint, replace it by --from {load}[:N]"
+        problem = f"--load {load} holds no model that {adapter().package} would load"
         raise ConfigError([f"{problem}, so the run would begin with {options.load or options.hf_checkpoint}. {hint}."])
-    if (step := command.step) is not None and not view(args).scratch_dir:
+    if last("--ckpt-step").isdecimal() and not view(args).scratch_dir:
         # Megatron takes 0 for no step, and the frameworks replace the option for --ref-load.
+        step = int(last("--ckpt-step"))
         is_applied = loaded_rollout(actor) == step or (options.ckpt_step or tracked(options.load)) == step
         if not (is_applied and path_of(options.load, step).is_dir()):
             problem = f"--ckpt-step {step} selects no checkpoint in {options.load or options.hf_checkpoint}"

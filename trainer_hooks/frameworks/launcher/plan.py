@@ -6,7 +6,7 @@ import os
 import shlex
 from argparse import Namespace
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from megatron_rollout import __version__
 from trainer_hooks.frameworks.checkpoints.directories import path_of
@@ -18,7 +18,6 @@ from trainer_hooks.frameworks.launcher.changes import changed_options, check_fin
 from trainer_hooks.frameworks.launcher.memory_estimate import describe_memory
 from trainer_hooks.frameworks.launcher.next_rate import next_rate
 from trainer_hooks.frameworks.launcher.origin import check_origin
-from trainer_hooks.frameworks.launcher.run_dir import Command
 from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
 from trainer_hooks.frameworks.options.lean_steps import describe, describe_metrics, needs_of
 from trainer_hooks.frameworks.options.reference_updates import choose_reference
@@ -38,14 +37,13 @@ class Plan:
     """
 
     version: str
-    command: Command = field(default_factory=Command)
     no_recovery_saves: str = ""
     no_lean_steps: str = ""
     no_low_memory: str = ""
 
     def loads(self, args: Namespace, start: Start) -> None:
         """Record what the launch loads, which `describe` needs. Raise ConfigError if the command cannot have meant that."""
-        check_origin(args, start, self.command)
+        check_origin(args, start)
         self._start, self._changes, self._rate = start, [], ""
         if _has_cells(args):
             self._changes, self._rate = changed_options(start.roles), next_rate(start)

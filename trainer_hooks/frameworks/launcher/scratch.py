@@ -17,14 +17,13 @@ from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.failures import needed_directory
-from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
-from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
-from trainer_hooks.frameworks.checkpoints.roles import critic_directory
+from trainer_hooks.frameworks.checkpoints.load_options import initial_load
 from trainer_hooks.frameworks.launcher.override_files import Options, OverrideFile, read_yaml
 from trainer_hooks.frameworks.launcher.run_dir import temporary_directory
-from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
+from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name, moved
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.runs.folders import critic_directory, is_same_directory, tracked
 
 logger = logging.getLogger(__name__)
 
@@ -144,19 +143,14 @@ def _move(options: Options, scratch: Path) -> None:
         if not value:
             continue
         if name in WRITTEN and isinstance(value, list):  # SGLang's request log has several targets.
-            options[key] = [target if target == "stdout" else _moved(name, target, scratch) for target in value]
+            options[key] = [target if target == "stdout" else moved(name, target, scratch) for target in value]
         elif name in WRITTEN:
-            options[key] = _moved(name, str(value), scratch)
+            options[key] = moved(name, str(value), scratch)
         elif name in _DUMPER_SETTINGS:
             options[key] = [setting for setting in value if not setting.startswith("dir=")]
         elif name in TURNED_OFF:
             logger.warning("%s turns off --%s.", FLAG, key.replace("_", "-"))
             options[key] = False
-
-
-def _moved(name: str, path: str, scratch: Path) -> str:
-    fields = "_".join(dict.fromkeys(re.findall(r"\{[^{}]*\}", path)))
-    return str(scratch / WRITTEN[name].replace("*", fields or "latest"))
 
 
 def _check_the_rest(args: Namespace) -> None:

@@ -104,19 +104,12 @@ class MilesAdapter(Adapter):
         return super().absent_option(args, name) if is_megatron else None
 
     def submit(self, options: str) -> None:
-        @MilesTargets.execute_train.wrapper()
-        def execute_train(
-            original: Original, backend: object, train_args: str, *given: object, **named: object
-        ) -> None:
-            """Append the plugin's options."""
-            original(backend, f"{train_args} {options}", *given, **named)
-
         @MilesTargets.submit_job.wrapper()
         def submit_launcher(original: Original, backend: object, *, request: Any, **named: object) -> None:
             """Make launch scripts submit the launcher."""
             target = MilesTargets.model_options
             model = target.get()
-            script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
+            script = f"trainer_hooks.miles {options} {shlex.quote(request.train_script)}"
             reason = "Miles quotes the script as one word, so the launcher's name goes before the model options."
             with patched(target.owner, target.name, lambda kind: f"{script} {model(kind)}", reason=reason):
                 original(backend, request=request.model_copy(update={"train_script": "-m"}), **named)

@@ -23,7 +23,6 @@ class MilesTargets(Targets):
     validate_args = Target("miles.utils.arguments", "miles_validate_args")
     may_omit_zeros = Target("miles.utils.arguments", "_zero_advantage_has_no_gradient(args)", _LEAN)
     load_function = Target("miles.utils.function_registry", "load_function")
-    execute_train = Target(f"{_COMMANDS}.base_backend", "BaseCommandBackend.execute_train")
     submit_job = Target(f"{_COMMANDS}.ray_backend.backend", "RayCommandBackend._execute_train_inner")
     model_options = Target(f"{_COMMANDS}.ray_backend.backend", "shell_safe_model_args")
 

@@ -6,6 +6,9 @@ tests/hosts/launcher/test_scratch.py fails for a path option of a tested framewo
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 _WRITTEN_UNDER_OWN_NAME = """
     block_data_path check_weight_update_replay_dir ckpt_convert_save ckpt_pg_tensors_cache_path config_logger_dir
     crash_dump_folder critic_save data_cache_path debug_tensor_dump_output_folder download_dir dumper_dir embedding_path
@@ -31,6 +34,16 @@ WRITTEN = {name: name for name in _WRITTEN_UNDER_OWN_NAME.split()} | {
     "save_hf": "save_hf/*",
     "wandb_dir": ".",
 }
+
+#: With --run-dir, these outputs go to its folder `dumps`.
+DUMPS = """
+    config_logger_dir crash_dump_folder debug_tensor_dump_output_folder dump_details dumper_dir export_metrics_to_file_dir
+    flight_recorder_dump_path memory_snapshot_dir moe_routing_trace_path result_rejected_tracker_filename rl_profile_dir
+    router_log_dir save_debug_event_data save_debug_rollout_data save_debug_train_data save_debug_trajectory_data
+    spec_trace_dir tensorboard_dir wandb_dir wandb_save_dir
+""".split()  # noqa: SIM905
+#: These hold temporary copies of the weights on storage that the script has chosen. Each --run-dir gets a folder there.
+STAGING = ("eval_hf_dir", "offload_train_disk_dir", "update_weight_disk_dir")
 
 #: YAML files that set further options for a role or for a group of servers.
 OVERRIDE_FILES = ("megatron_config_path", "sglang_config")
@@ -82,3 +95,9 @@ READ = frozenset((_FILES + _FUNCTIONS).split())
 def listed_name(name: str) -> str:
     """Return an attribute's name without its `sglang_` prefix, as this module's tables of path options list it."""
     return name.rpartition("sglang_")[2]
+
+
+def moved(name: str, path: str, directory: Path) -> str:
+    """Return where an output that `WRITTEN` lists goes in `directory`."""
+    fields = "_".join(dict.fromkeys(re.findall(r"\{[^{}]*\}", path)))
+    return str(directory / WRITTEN[name].replace("*", fields or "latest"))

@@ -9,12 +9,13 @@ from argparse import Namespace
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.adapters import state_file
-from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import is_same_directory
 
 #: The values of `Settings.loaded_reference`: the checkpoint's own weights, its folder of this name, or that option.
 ACTOR, FOLDER, REF_LOAD = "actor", "reference", "--ref-load"

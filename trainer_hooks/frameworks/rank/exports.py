@@ -12,7 +12,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from trainer_hooks.frameworks.checkpoints.destinations import EXPORT_MARKS, staging_folders
-from trainer_hooks.frameworks.checkpoints.directories import is_same_directory
+from trainer_hooks.runs.folders import is_same_directory
 
 logger = logging.getLogger(__name__)
 

@@ -100,7 +100,7 @@ class Settings:
     ignores_epochs = False
     #: Our functions that each train actor calls, as in `init_hooks.py`.
     init_hooks: tuple[str, ...] = ()
-    #: What the user has given for each role, as in `checkpoints/load_options.py`.
+    #: The command line's load options, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
     #: The adapter's checkpoint that the launch continues, and the --lora-adapter-path with which the run began.
     resumed_adapter: tuple[str, str | None] | None = None

@@ -18,7 +18,7 @@ from trainer_hooks.frameworks.seam.targets import Target
 def submit_by_shell(target: Target, options: str) -> None:
     """Patch the function that a launch script uses for `ray job submit`, so that the job runs our launcher.
 
-    `options` are appended to the job's command line.
+    `options` go before the job's script.
     """
 
     @target.wrapper()
@@ -33,7 +33,7 @@ def submit_by_shell(target: Target, options: str) -> None:
                         "run `python3 SCRIPT`; use a version that docs/compatibility.md lists"
                     ]
                 )
-            command = f"{job}{python}-m trainer_hooks.slime {script} {options}"
+            command = f"{job}{python}-m trainer_hooks.slime {options} {script}"
         return original(command, *given, **named)
 
 

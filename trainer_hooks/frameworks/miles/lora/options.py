@@ -8,18 +8,13 @@ from pathlib import Path
 
 from megatron_rollout.config.flags import raise_if
 from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import (
-    TRACKER,
-    is_same_directory,
-    path_of,
-    tracked,
-    tracks_adapters,
-)
+from trainer_hooks.frameworks.checkpoints.directories import path_of, tracks_adapters
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
-from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
+from trainer_hooks.frameworks.checkpoints.load_options import initial_load
 from trainer_hooks.frameworks.checkpoints.refusals import choices
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
+from trainer_hooks.runs.folders import TRACKER, is_same_directory, tracked
 
 
 def adapter_checkpoint(args: Namespace) -> Path | None:
