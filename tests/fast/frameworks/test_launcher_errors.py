@@ -74,11 +74,11 @@ def test_only_the_command_ends_its_process_after_the_script(launch, tmp_path, mo
     assert launcher.exit_if_driver.call_count == exits
 
 
-def test_help_shows_nine_options_and_says_where_the_rest_are(launch, capsys):
+def test_help_shows_ten_options_and_says_where_the_rest_are(launch, capsys):
     launch("--lr 1 --help")
     text = capsys.readouterr().out
     options = [line.split()[0] for line in text.splitlines() if line.startswith("  --")]
-    assert len(options) == 9 and options[:3] == ["--run-dir", "--from", "--dry-run"]
+    assert len(options) == 10 and options[:3] == ["--run-dir", "--from", "--dry-run"]
     assert "docs/reference/options.md" in text and "--help-all" in text
     with pytest.raises(SystemExit):
         launch("--help-all")

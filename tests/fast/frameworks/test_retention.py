@@ -101,7 +101,7 @@ class Role:
 def first_gap(root, seed):
     """Let writes end or die in a random order. Return the first rollout after which a restart would find nothing."""
     rng = random.Random(seed)
-    log = SimpleNamespace(append=lambda *_, **__: None, flush=lambda: True)
+    log = SimpleNamespace(append=lambda *_, **__: None, flush=lambda: True, path=root / "events.jsonl")
     pruner = Pruner()
     actor, critic = (Role(root, role, pruner, log) for role in ("actor", "critic"))
     best = None
@@ -134,7 +134,10 @@ def test_nothing_is_deleted_while_the_log_lacks_the_newer_checkpoint(tmp_path, m
     monkeypatch.setattr(role_saver, "_LOG_WAIT_S", 0.0)
     pruner = Pruner()
     critic = Role(
-        tmp_path, "critic", pruner, SimpleNamespace(append=lambda *_, **__: None, flush=lambda: False, path="")
+        tmp_path,
+        "critic",
+        pruner,
+        SimpleNamespace(append=lambda *_, **__: None, flush=lambda: False, path=tmp_path / "log"),
     )
     for rollout in (1, 2, 3):
         critic.save(rollout)

@@ -5,6 +5,7 @@ import pickle
 from argparse import Namespace
 from copy import copy
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from fake_framework import MILES, SLIME, faked
@@ -109,7 +110,7 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule, mo
     def problems(value):
         # These options meet the condition of every rule.
         others = dict(colocate=False, debug_train_only=False, num_trainer_cells=2, context_parallel_size=2)
-        others |= dict(moe_router_bias_update_rate=0.001)
+        others |= dict(moe_router_bias_update_rate=0.001, hf_checkpoint="model")
         others |= dict(save="saved", use_precision_aware_optimizer=True, async_save=True)
         others |= dict(use_critic=True, optimizer_cpu_offload=False, debug_rollout_only=True)
         others["lora_rank"] = rule.name == "overlap_param_gather"
@@ -118,7 +119,8 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule, mo
         args = Namespace(**others | {"update_weight_transport": "disk", rule.name: value})
         Settings(args).has_native_trainer = framework is MILES and rule.name == "dist_ckpt_optim_fully_reshardable"
         use_adapter(faked(framework, rules={feature: [rule]}))
-        return rule_problems(args, feature)
+        with mock.patch("trainer_hooks.frameworks.miles.rules.read_architecture"):  # The model has every kind of layer.
+            return rule_problems(args, feature)
 
     rejected = rule.flag.partition(" ")[2]
     (problem,) = problems(["1:rollout:0:kill"] if rule.name == "inject_fault" else rejected or "other")

@@ -33,7 +33,9 @@ _ENVIRONMENT = dict(os.environ)
 _EXIT_S = 60.0
 
 
-def restart(args: Namespace, error: Exception, log: Callable[[bool, float], None] = lambda *_: None) -> NoReturn:
+def restart(
+    args: Namespace, error: Exception, log: Callable[[bool, float], None] = lambda restarts, pause_s: None
+) -> NoReturn:
     """Run this process's command again, so that it resumes from the last checkpoint, or starts over before the first.
 
     Args:
