@@ -419,6 +419,7 @@ def test_launcher_runs_the_frameworks_script(fake_host, tmp_path, monkeypatch, c
     starter = tmp_path / "run.py"
     starter.write_text("import sys\nprint(sys.argv[1:], 'U.execute_train(')\n")
     added = []
+    monkeypatch.setattr("trainer_hooks.frameworks.launcher.preview.live_runs", dict)  # Those of other tests.
     launch(make_host(submit=added.append), [str(starter), "train", "--", "--rollout-backend", "megatron", "--x", "a b"])
     assert (capsys.readouterr().out, added) == (
         "['train'] U.execute_train(\n",

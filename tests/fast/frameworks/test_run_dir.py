@@ -2,7 +2,6 @@
 
 import shutil
 import sys
-import time
 from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,8 +15,6 @@ from test_lean_steps import options
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights
-from trainer_hooks.events import heartbeat
-from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.load_options import given as values_of
 from trainer_hooks.frameworks.checkpoints.load_options import initial_load
@@ -27,7 +24,6 @@ from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.launcher.run_dir import (
     check_save,
     expand_command_line,
-    refuse_preview_of_live_run,
     save_nothing_without_trainer,
 )
 from trainer_hooks.frameworks.launcher.step_gate import UnreadCode
@@ -266,21 +262,6 @@ def test_values_that_the_ranks_derive_are_no_changes():
     described = [describe_optimizer(SimpleNamespace(**given, lr_decay_iters=steps)) for steps in (None, 20, 30)]
     assert described[0] == described[1] != described[2]
     assert described[0].keys() == {"--lr", "--num-rollout", "--lr-decay-iters", "--weight-decay-incr-style"}
-
-
-def test_a_launch_script_is_not_previewed_beside_its_live_run(tmp_path, monkeypatch, request):
-    monkeypatch.setattr(heartbeat, "_PERIOD_S", 0.3)
-    options = ["--run-dir", str(tmp_path), "--dry-run"]
-    refuse_preview_of_live_run(options)
-    (tmp_path / heartbeat.HEARTBEAT_FILE).write_text(f"{time.time()} node")
-    refuse_preview_of_live_run(options)  # A scheduler requeues a killed job at once.
-    request.addfinalizer(heartbeat.Heartbeat(tmp_path).stop)
-    for more in ("--dry-run", "--num-rollout 0", ""):
-        with pytest.raises(ConfigError, match="would end the active run"):
-            refuse_preview_of_live_run([*options[:2], *more.split()])
-    with EventLog(tmp_path / "events.jsonl") as log:
-        log.append("run_finished", rollouts=1)
-    refuse_preview_of_live_run(options)  # The last beat is still recent.
 
 
 def measured_run(tmp_path, **options):

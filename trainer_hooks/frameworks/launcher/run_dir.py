@@ -16,7 +16,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError, raise_if
-from trainer_hooks.events.heartbeat import keeps_beating
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.load_options import NAMES, given, is_converted
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
@@ -30,7 +29,6 @@ from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.runs.directory import LOG, checkpoints_in
 from trainer_hooks.runs.folders import critic_directory, holds_checkpoints, is_same_directory, tracked
-from trainer_hooks.stop.ending import is_end, last_turn
 
 #: The result of `expand_command_line`, because a script may parse its options twice.
 _expanded: list[str] = []
@@ -163,17 +161,6 @@ def temporary_directory() -> str:
     directory = tempfile.TemporaryDirectory()
     atexit.register(directory.cleanup)
     return directory.name
-
-
-def refuse_preview_of_live_run(job_options: Sequence[str]) -> None:
-    """Raise ConfigError for any use of a launch script while its run is active, as such scripts kill Ray first."""
-    options = dict(options_in(job_options))
-    for directory in options.get(RUN_DIR, []) + options.get("--output-dir", []):
-        if not ((turn := last_turn(directory)) and is_end(turn)) and keeps_beating(Path(directory)):
-            problem = (
-                f"this would end the active run in {directory} without a save, because a launch script restarts Ray"
-            )
-            raise ConfigError([f"{problem} before it submits its job. First run `megatron-rollout stop {directory}`"])
 
 
 def save_nothing_without_trainer(args: argparse.Namespace) -> None:

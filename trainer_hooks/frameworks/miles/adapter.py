@@ -104,6 +104,10 @@ class MilesAdapter(Adapter):
         return super().absent_option(args, name) if is_megatron else None
 
     def submit(self, options: str) -> None:
+        if "--dry-run" in shlex.split(options):
+            for command in MilesTargets.remote_commands:
+                command.replace(lambda *_, **__: ["0"], reason="A preview ends at any connection, which these make.")
+
         @MilesTargets.submit_job.wrapper()
         def submit_launcher(original: Original, backend: object, *, request: Any, **named: object) -> None:
             """Make launch scripts submit the launcher."""

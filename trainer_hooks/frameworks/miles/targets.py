@@ -25,6 +25,10 @@ class MilesTargets(Targets):
     load_function = Target("miles.utils.function_registry", "load_function")
     submit_job = Target(f"{_COMMANDS}.ray_backend.backend", "RayCommandBackend._execute_train_inner")
     model_options = Target(f"{_COMMANDS}.ray_backend.backend", "shell_safe_model_args")
+    remote_commands = (
+        Target(f"{_COMMANDS}.base_backend", "BaseCommandBackend.exec_command_multi_node"),
+        Target(f"{_COMMANDS}.ray_backend.backend", "start_mooncake_master"),
+    )
 
     placement_group = Target(_PLACEMENT, "placement_group", _CELLS)
     start_workers = Target("miles.utils.orchestration_utils", "launch_worker_manager", _ROLLOUTS, _CELLS)

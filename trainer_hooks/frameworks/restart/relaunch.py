@@ -24,6 +24,7 @@ from trainer_hooks.frameworks.restart import pause
 from trainer_hooks.frameworks.restart.losses import failure_of
 from trainer_hooks.frameworks.restart.policy import decide
 from trainer_hooks.frameworks.restart.progress import progress_of
+from trainer_hooks.runs.live_runs import driver_marks
 from trainer_hooks.stop import REQUEST, STOPPED
 from trainer_hooks.stop.listener import listener
 
@@ -76,7 +77,7 @@ def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
     def execute() -> NoReturn:
         if listener.cause:  # A signal has come while the exit handlers ran.
             os._exit(STOPPED)
-        for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2}:
+        for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2, *driver_marks}:
             with contextlib.suppress(OSError):
                 os.set_inheritable(descriptor, False)  # Native libraries leave their sockets inheritable.
         os.execve(command[0], command, _ENVIRONMENT | variables)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any
 
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings, load_function
 
@@ -28,6 +30,17 @@ def run_init_hooks(args: Namespace) -> None:
     settings = Settings(args)
     for path in filter(None, (settings.given_megatron_init_path, *settings.init_hooks)):
         load_function(path)(args)
+
+
+def add_worker_variables(variables: Mapping[str, str], **fields: object) -> None:
+    """Add variables and other `fields` to the runtime environment of all of Ray's workers. Call this before Ray connects."""
+
+    @wrapper_of("ray", "init")
+    def init(original: Original, *arguments: object, runtime_env: Any = None, **options: object) -> object:
+        """Reach the workers that call no hook of ours."""
+        environment: dict[str, Any] = dict(runtime_env or {}, **fields)
+        environment["env_vars"] = {**environment.get("env_vars", {}), **variables}
+        return original(*arguments, runtime_env=environment, **options)
 
 
 def expose_to_patches(actor_class: type, names: Collection[str]) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 from megatron_rollout.patches import Original, patched, wrapper_of
 from trainer_hooks.credentials import HIDDEN, cleaned, without_credentials
 from trainer_hooks.frameworks.seam.adapter import adapter
+from trainer_hooks.frameworks.seam.init_hooks import add_worker_variables
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import SETTINGS
 
@@ -98,13 +99,7 @@ def filter_workers(args: Namespace) -> None:
         return
     variables = {_FILTERS_VARIABLE: " ".join(paths)}
     install_filters(variables)
-
-    @wrapper_of("ray", "init")
-    def init_with_filters(original: Original, *arguments: object, runtime_env: Any = None, **options: object) -> object:
-        """Install the filters for credentials in workers that write files before they call any hook."""
-        environment: dict[str, Any] = dict(runtime_env or {}, worker_process_setup_hook=f"{__name__}.install_filters")
-        environment["env_vars"] = environment.get("env_vars", {}) | variables
-        return original(*arguments, runtime_env=environment, **options)
+    add_worker_variables(variables, worker_process_setup_hook=f"{__name__}.install_filters")
 
 
 def install_filters(variables: Mapping[str, str] = os.environ) -> None:
