@@ -8,12 +8,14 @@ job's torch decides that. Run it again to upgrade, and after changing the job's 
 """
 
 import argparse
+import contextlib
 import ctypes
 import importlib.util
 import os
 import re
 import shlex
 import shutil
+import site
 import subprocess
 import sys
 import tempfile
@@ -195,6 +197,22 @@ def _install_servers(scratch: str, directory: Path, cpu: bool, torch_backend: st
     return python
 
 
+def _runs_of_environment(directory: Path | None) -> list[str]:
+    """Describe each live run with a process on this node that has loaded a library of this Python or of `directory`."""
+    sys.path[:0] = [str(SOURCE), str(SOURCE / "plugins")]
+    from trainer_hooks.runs.live_runs import describe, live_runs
+
+    folders = [f" {os.path.realpath(path)}/" for path in (*site.getsitepackages(), directory) if path]
+
+    def uses_environment(pid: int) -> bool:
+        with contextlib.suppress(OSError):  # The process has ended.
+            libraries = Path(f"/proc/{pid}/maps").read_text(errors="replace")
+            return any(folder in libraries for folder in folders)
+        return False
+
+    return [describe(run, pids) for run, pids in live_runs().items() if any(map(uses_environment, pids))]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
@@ -219,6 +237,8 @@ def main() -> None:
             parser.error("--cpu and --torch-backend concern the servers' environment; also give its DIRECTORY")
     elif directory.is_file() or (any(directory.glob("*")) and not (directory / MARKER).exists()):
         parser.error(f"{directory} is not empty and was not created by this script; choose a new directory")
+    for live_run in _runs_of_environment(directory):
+        sys.exit(f"error: a run imports modules of this environment whenever it replaces a process, and {live_run}")
 
     doctor: list[object] = [sys.executable, "-m", "trainer_hooks.doctor"]
     with tempfile.TemporaryDirectory() as scratch:

@@ -10,8 +10,15 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+from own_runs import see_only_runs_in, sleeper
 
 ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(autouse=True)
+def overlook_other_tests(tmp_path, monkeypatch):
+    see_only_runs_in(tmp_path, monkeypatch)
+    monkeypatch.setattr(sys, "path", list(sys.path))
 
 
 @pytest.fixture
@@ -43,6 +50,18 @@ def test_without_a_directory_the_installer_creates_no_environment(monkeypatch, c
     with pytest.raises(SystemExit):
         main()
     assert "also give its DIRECTORY" in capsys.readouterr().err and len(commands) == 1
+
+
+def test_the_installer_changes_no_environment_of_a_live_run(tmp_path, monkeypatch):
+    main, commands = runpy.run_path(str(ROOT / "install.py"))["main"], []
+    main.__globals__.update(run=lambda *words: commands.append(words), find_uv=lambda scratch: "uv")
+    monkeypatch.setattr(sys, "argv", ["install.py"])
+    with sleeper(tmp_path / "elsewhere", is_driver=True):  # It has loaded no library of this environment.
+        with sleeper(tmp_path / "run", "import psutil", is_driver=True), pytest.raises(SystemExit) as refusal:
+            main()
+        assert f"megatron-rollout stop {tmp_path}/run" in refusal.value.code and not commands
+        main()
+    assert len(commands) == 1
 
 
 @pytest.mark.parametrize("words", [[], ["servers"]])
