@@ -4,6 +4,7 @@
     python -m benchmarks.drafts.bench_speculation head --samples FILE
     python -m benchmarks.drafts.bench_speculation mtp
     python -m benchmarks.drafts.bench_speculation real --data FOLDER
+    python -m benchmarks.drafts.bench_speculation groups --data FOLDER
     python -m benchmarks.drafts.bench_speculation speed [--shape qwen3-4b] [--figures math worst speedup]    # needs a GPU
     python -m benchmarks.drafts.bench_speculation --quick    # mtp and speed with tiny sizes, also on a CPU
 
@@ -11,6 +12,7 @@ The first three measure tokens per step, for groups of 8 at temperature 1 with t
 rollouts of new questions on SmolLM2-135M-Instruct with Gumbel noise, and reports the last. The others only fill the table,
 so they run without drafts. `head` distills a draft head from the first three of those rollouts, and tries it on the last.
 `mtp` trains a tiny model with an MTP head. `real` replays published responses, which `real_responses.py` lists.
+`groups` replays them on several servers, and shows what the drafts lose if the router splits each prompt's group.
 
 `speed` runs engines with random weights, so acceptance is SIMULATED: all drafts are computed and verified, and then a coin
 decides. Each figure is relative to an engine with neither drafts nor Gumbel noise. Default drafts should give a `math` of
@@ -220,6 +222,12 @@ def real(args: argparse.Namespace, directory: Path) -> Figures:
     return {"tokens_per_step": {"real": min(one["tokens_per_step"] for one in sets.values())}, "real_responses": sets}
 
 
+def groups(args: argparse.Namespace, directory: Path) -> Figures:
+    from benchmarks.drafts.real_responses import group_splitting
+
+    return {"group_splitting": group_splitting(args.data)}
+
+
 def speed(args: argparse.Namespace, directory: Path) -> Figures:
     from megatron_rollout.engine.engine import Engine
     from megatron_rollout.model.build import build_model, randomize, transformer_config
@@ -277,7 +285,7 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (ngram, head, mtp, real, speed)}
+    parts = {part.__name__: part for part in (ngram, head, mtp, real, groups, speed)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", nargs="?", choices=parts, help="default: mtp and speed")
     parser.add_argument("--prompts", type=Path, help="for ngram: JSON lines with a `question`")
@@ -286,7 +294,7 @@ def main() -> None:
     parser.add_argument(
         "--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="for ngram and head: a name or directory"
     )
-    parser.add_argument("--data", type=Path, help="for real: the folder with the responses")
+    parser.add_argument("--data", type=Path, help="for real and groups: the folder with the responses")
     parser.add_argument("--figures", nargs="+", choices=SPEED_FIGURES, default=SPEED_FIGURES, help="for speed")
     parser.add_argument("--shape", default="qwen3-4b", help="for speed: a name in shapes.py")
     parser.add_argument("--drafts", type=int, default=2, help="for `speedup`: --speculative-num-steps")
@@ -296,8 +304,8 @@ def main() -> None:
     args = parser.parse_args()
     if args.part == "ngram" and not args.prompts:
         parser.error("ngram needs --prompts, for example the test.jsonl of GSM8K")
-    if args.part == "real" and not args.data:
-        parser.error("real needs --data, a folder with the files that real_responses.py lists")
+    if args.part in ("real", "groups") and not args.data:
+        parser.error(f"{args.part} needs --data, a folder with the files that real_responses.py lists")
     if args.part == "head" and not (args.samples and args.samples.is_file()):
         parser.error("head needs --samples, a file that ngram has written with the same option")
     device.setup_process()

@@ -9,11 +9,16 @@ The data folder must hold these files, whose makers deserve the credit:
 
 The samples of a rollout advance side by side, the table starts empty, and no prompt recurs in a later rollout. Only the
 texts are known, so the drafts cannot foresee the sampler's Gumbel noise, which would let more of them pass.
+
+`group_splitting` replays the same samples on several servers, once with each group on one server and once with every sample
+of a group on another. Each server has equally many samples in both cases.
 """
 
 from __future__ import annotations
 
 import base64
+import difflib
+import itertools
 import json
 import random
 from collections.abc import Callable, Iterator
@@ -45,6 +50,10 @@ _THINKING = {
     "gpt-oss-20b": "gptoss",
 }
 _MATH = "AIME", "Ice cream", "Integer pairs"
+#: A thinking model has answered at most six questions five times.
+_FEW = 30
+#: The sets of `group_splitting`: the three smallest models.
+_SPLIT = "deepseek-r1-distill-qwen-7b/math", "gpt-oss-20b/math", "qwen2.5-3b-rl/algebra"
 
 
 def data_sets(data: Path) -> Iterator[tuple[str, str, list[list[Conversation]]]]:
@@ -137,12 +146,49 @@ def replay(rollouts: list[list[_Sample]]) -> np.ndarray:
     return steps[1:]
 
 
-def acceptance(data: Path) -> dict[str, dict[str, Any]]:
-    """Return the figures of each set. `acceptance` has each draft's chance, given that all before it were accepted."""
+def _tokenizer(data: Path) -> Callable[[str], list[int]]:
     lines = map(str.split, (data / "qwen.tiktoken").read_text().splitlines())
     ranks = {base64.b64decode(token): int(rank) for token, rank in lines}
-    encode = tiktoken.Encoding("qwen", pat_str=_QWEN, mergeable_ranks=ranks, special_tokens={}).encode_ordinary
-    found = {}
+    return tiktoken.Encoding("qwen", pat_str=_QWEN, mergeable_ranks=ranks, special_tokens={}).encode_ordinary
+
+
+def _groups(rollout: list[Conversation]) -> list[list[Conversation]]:
+    """Return a rollout's groups. The thinking models' few questions include near copies, of which this keeps one."""
+    groups: dict[str, list[Conversation]] = {}
+    for question, group in itertools.groupby(rollout, lambda conversation: conversation[0][1]):
+        if len(rollout) > _FEW or not difflib.get_close_matches(question, groups, cutoff=0.9):
+            groups[question] = list(group)
+    return list(groups.values())
+
+
+def group_splitting(data: Path) -> dict[str, dict[str, Any]]:
+    """Return the tokens per step of some sets, with whole groups and with groups that are split over the servers."""
+    encode, figures = _tokenizer(data), {}
+    for name, source, rollouts in itertools.islice(
+        (part for part in data_sets(data) if part[0] in _SPLIT), len(_SPLIT)
+    ):
+        grouped = [_groups(rollout) for rollout in rollouts]
+        servers = min(min(len(groups), *map(len, groups)) for groups in grouped)
+        figures[name] = {"source": source, "servers": servers}
+        for routing, stride in (("whole", 0), ("split", 1)):
+            routed: list[list[_Sample]] = []
+            for groups in grouped:
+                routed.append([])
+                for number, group in enumerate(groups[: len(groups) // servers * servers]):
+                    for index, conversation in enumerate(group[:servers]):
+                        # With disjoint token ids, the servers can share a table and still learn nothing from each other.
+                        sample, server = _Sample.of(conversation, encode), (number + stride * index) % servers
+                        sample.tokens = [token + (server << 18) for token in sample.tokens]
+                        routed[-1].append(sample)
+            reached = replay(routed)[::-1].cumsum()[::-1]
+            figures[name] |= {"tokens": int(reached.sum()), routing: round(float(reached.sum() / reached[0]), 3)}
+        print(name, figures[name], flush=True)
+    return figures
+
+
+def acceptance(data: Path) -> dict[str, dict[str, Any]]:
+    """Return the figures of each set. `acceptance` has each draft's chance, given that all before it were accepted."""
+    encode, found = _tokenizer(data), {}
     for name, source, rollouts in data_sets(data):
         steps = replay([[_Sample.of(conversation, encode) for conversation in rollout] for rollout in rollouts])
         reached = steps[::-1].cumsum()[::-1]
