@@ -30,13 +30,16 @@ Qwen3.
 | `lean-sglang` | SGLang with --run-dir | `lean_sglang_step_ratio` | `sglang` |
 | `lean-draft` | `lean-sglang` with DSpark and --draft-model | `lean_draft_step_ratio` | `sglang` |
 | `lean` | `ours` with --run-dir | `lean_step_ratio` | `sglang` |
+| `lean-all` | `lean` with --tuning, which has the flags of --tune-memory | `lean_all_step_ratio` | `sglang` |
 | `sglang-tuned` | slime alone, without the reference model and with --tuning | `sglang_tuned_step_ratio` | `sglang` |
 | `ours-tuned` | `ours` with the same changes | `tuned_step_ratio` | `sglang-tuned` |
 | `lean-tuned` | `lean` with the same changes | `lean_tuned_step_ratio` | `sglang-tuned` |
 | `plain` | `ours` with --no-rollout-drafts | `plain_step_ratio` | `sglang` |
 | `exact` | `ours` with --true-on-policy | `exact_step_ratio` | `sglang` |
 
---run-dir brings one cell, lean steps and low-memory logprobs. No row's time includes a save, so the lean rows make no
+--run-dir brings one cell, lean steps, low-memory logprobs and frozen garbage collection. The lean rows name the routing
+that it would choose, because this benchmark has its own rollout function. That matters only with several --gpus. `lean-all`
+starts with the flags for which --tune-memory would restart the run. No row's time includes a save, so the lean rows make no
 recovery saves, and their last checkpoint has only the weights and is deleted. `lean-draft` runs only if --engines names it.
 It needs a GPU and the SGLang of slime's main branch, because that of v0.4.0 lacks DSpark.
 
@@ -95,18 +98,21 @@ _SCRIPT_PROMPTS = "zhuzilin/dapo-math-17k"
 _STOCK_DRAFT_MODEL = "deepseek-ai/dspark_qwen3_4b_block7"
 _OURS = "--rollout-backend megatron"
 _RUN_DIR = "--run-dir run --recovery-save-interval 0 --no-save-optim"  # The path is within the job's directory.
+_WHOLE_GROUPS = "--router-cache-threshold 0.99 --router-balance-abs-threshold 8 --router-balance-rel-threshold 1.0"
+_ALL = "lean-all"
 _ENGINES = {
     "sglang": "",
     "ours": _OURS,
-    "lean-sglang": _RUN_DIR,
-    "lean-draft": f"{_RUN_DIR} --sglang-speculative-algorithm DSPARK",
-    "lean": f"{_OURS} {_RUN_DIR}",
+    "lean-sglang": f"{_RUN_DIR} --router-policy round_robin",
+    "lean-draft": f"{_RUN_DIR} --router-policy round_robin --sglang-speculative-algorithm DSPARK",
+    "lean": f"{_OURS} {_RUN_DIR} {_WHOLE_GROUPS}",
+    _ALL: f"{_OURS} {_RUN_DIR} {_WHOLE_GROUPS}",
     "plain": f"{_OURS} --no-rollout-drafts",
     "exact": f"{_OURS} --true-on-policy",
 }
 _ROWS = [*_ENGINES, *(engine + TUNED for engine in ("sglang", "ours", "lean"))]
 _DEFAULT_ROWS = {
-    "stock": ["sglang", "lean-sglang", "lean", "ours", "sglang-tuned", "lean-tuned"],
+    "stock": ["sglang", _ALL, "lean-sglang", "lean", "ours", "sglang-tuned", "lean-tuned"],
     "long": ["sglang", "lean-sglang", "lean"],
     "short": ["sglang", "ours", "plain", "exact"],
 }
@@ -240,10 +246,10 @@ def job_of(row: str, args: argparse.Namespace, common: list[str]) -> Job:
     options = _ENGINES[engine]
     if _OURS not in options and args.workload == "short":
         options += " --sglang-cuda-graph-max-bs-decode 256"
-    if row.endswith(TUNED):
-        options += f" {args.tuning}"
-    elif args.workload in _SCRIPT_MODELS:
+    if args.workload in _SCRIPT_MODELS and not row.endswith(TUNED):
         options += f" {REFERENCE}"
+    if row.endswith(TUNED) or row == _ALL:
+        options += f" {args.tuning}"
     directory = output.parent / f"{output.stem}-logs" / row
     variables = {"BENCH_COMPLETE_EVERY": str(args.steps)}  # site/sitecustomize.py reads it.
     if engine == "lean-draft":

@@ -136,12 +136,12 @@ _RECURRENT_MODELS = (
     _benchmark("drafts-qwen3.5-4b", f"{_SPEED} math worst --shape qwen3.5-4b", 480),
 )
 _REAL_IMAGE = (
-    # slime alone, and --run-dir with SGLang and with our engine. The target for `lean_step_ratio` is 1.5. This downloads
-    # Qwen3-4B and its prompts.
+    # slime alone, --run-dir with our engine and the flags of --tune-memory, and --run-dir with either engine. The targets
+    # are 1.8 for `lean_all_step_ratio`, and 1.5 for `lean_step_ratio`. This downloads Qwen3-4B and its prompts.
     Step(
         "stock-steps",
-        f"env {{slime}} {_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang lean-sglang lean",
-        2400,
+        f"env {{slime}} {_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang lean-all lean-sglang lean",
+        3000,
         "",
     ),
     # A colocated run with --run-dir is stopped, saves from its offloaded trainer, and resumes with a recovery save.

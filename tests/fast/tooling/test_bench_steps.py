@@ -27,7 +27,7 @@ def commands(tmp_path, *argv):
     return {row: shlex.join(bench_steps.job_of(row, args, common).options) for row in args.engines}
 
 
-def test_by_default_it_runs_the_scripts_model_and_prompts_in_six_rows(model, tmp_path, monkeypatch):
+def test_by_default_it_runs_the_scripts_model_and_prompts_in_seven_rows(model, tmp_path, monkeypatch):
     asked = []
     monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, **_: asked.append(name) or model)
     monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *file, repo_type: asked.append(file) or "/prompts")
@@ -39,10 +39,12 @@ def test_by_default_it_runs_the_scripts_model_and_prompts_in_six_rows(model, tmp
     def having(option):
         return [name for name, row in rows.items() if option in row]
 
-    assert having("--use-kl-loss") == ["sglang", "lean-sglang", "lean", "ours"]
-    assert having("--no-offload-train") == having("--recompute-num-layers 0") == ["sglang-tuned", "lean-tuned"]
-    assert having("--run-dir") == ["lean-sglang", "lean", "lean-tuned"]
-    assert having("--rollout-backend megatron") == ["lean", "ours", "lean-tuned"]
+    assert having("--use-kl-loss") == ["sglang", "lean-all", "lean-sglang", "lean", "ours"]
+    assert (
+        having("--no-offload-train") == having("--recompute-num-layers 0") == ["lean-all", "sglang-tuned", "lean-tuned"]
+    )
+    assert having("--run-dir") == ["lean-all", "lean-sglang", "lean", "lean-tuned"]
+    assert having("--rollout-backend megatron") == ["lean-all", "lean", "ours", "lean-tuned"]
 
 
 @pytest.fixture
