@@ -25,7 +25,8 @@ logger = logging.getLogger(__name__)
 
 #: The fraction of memory that training state may fill. The rest is left for activations and for other processes.
 _GPU_LIMIT, _CPU_LIMIT = 0.8, 0.9
-_CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+#: Where each version of cgroups is mounted, and its file with a group's memory limit.
+_CGROUP_LIMITS = {"sys/fs/cgroup": "memory.max", "sys/fs/cgroup/memory": "memory.limit_in_bytes"}
 
 
 @dataclass
@@ -65,7 +66,7 @@ def measure_rank(
     from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 
     gpu = torch.cuda.get_device_properties(torch.cuda.current_device()) if torch.cuda.is_available() else None
-    memory = RankMemory(socket.gethostname(), Usage(gpu.total_memory if gpu else 0), Usage(_cpu_capacity()))
+    memory = RankMemory(socket.gethostname(), Usage(gpu.total_memory if gpu else 0), Usage(cpu_capacity()))
     parameters = [parameter for model in models for parameter in model.parameters()]
     weights = [tensor for _, tensor in named_tensors([raw_tensor(parameter) for parameter in parameters])]
     for _, tensor in named_tensors([weights, [getattr(p, "main_grad", None) for p in parameters], backups]):
@@ -145,9 +146,13 @@ def _state_bytes(inner: Any) -> int:
     return size
 
 
-def _cpu_capacity() -> int:
+def cpu_capacity(root: Path = Path("/")) -> int:
+    """Return the bytes of host memory within the limits of this process's cgroup and of its ancestors, as in Slurm."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for path in _CGROUP_LIMITS:
-        with contextlib.suppress(OSError, ValueError):  # There is no container limit.
-            limits.append(int(Path(path).read_text()))
+    memberships = (line.split(":", 2) for line in (root / "proc/self/cgroup").read_text().splitlines())
+    groups = [Path(path.lstrip("/")) for _, controllers, path in memberships if controllers in ("", "memory")]
+    for group in {Path(), *groups, *(parent for member in groups for parent in member.parents)}:
+        for mount, name in _CGROUP_LIMITS.items():
+            with contextlib.suppress(OSError, ValueError):  # This group has no limit.
+                limits.append(int((root / mount / group / name).read_text()))
     return min(limits)

@@ -11,6 +11,8 @@ HARMLESS = (
     "enable-weights-cpu-backup", "engine-info-bootstrap-port", "gc-", "model-loader-extra-config",
     "nccl-port", "numa-node", "skip-server-warmup", "sleep-on-idle", "soft-watchdog-timeout",
     "warmups", "weight-loader-",
+    # These publish the weights' memory for peer-to-peer updates, which the launchers replace with a broadcast.
+    "remote-instance-weight-loader-ib-device", "remote-instance-weight-loader-start-seed-",
     # CUDA graphs and compilation
     "context-bucket", "cuda-graph-", "debug-cuda-graph", "disable-cuda-graph", "disable-draft-cuda-graph",
     "enable-cudagraph-gc", "enable-profile-cuda-graph", "enable-torch-compile", "torch-compile-",

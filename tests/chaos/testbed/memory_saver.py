@@ -3,6 +3,7 @@
 The frameworks preload it, so every allocation on the GPU belongs to the tag "default" and has a host backup, unless it
 comes from a `region`. A pause unmaps a tag's memory, and a resume maps new memory, into which it copies the backup if
 there is one. Here, all memory that is unmapped or new reads as NaN. On a GPU, an access during the pause would crash.
+With `retain_cpu_backup`, a backup outlives the resume, and `get_cpu_backup` returns it although it is outdated.
 
 A CPU tensor does not show where it would lie on a GPU. So "default" holds only the models and their optimizers' state.
 """
@@ -33,10 +34,16 @@ optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 @dataclass
 class _Region:
-    """The memory of one tag. `paused` holds each storage of a paused tag, with its backup or None."""
+    """The memory of one tag. `paused` holds each storage of a paused tag, with its backup or None.
+
+    `retained` holds the backups of the last pause that its resume has not freed.
+    """
 
     has_backup: weakref.WeakKeyDictionary[torch.UntypedStorage, bool] = field(default_factory=weakref.WeakKeyDictionary)
     paused: dict[torch.UntypedStorage, torch.UntypedStorage | None] | None = None
+    retained: weakref.WeakKeyDictionary[torch.UntypedStorage, torch.UntypedStorage] = field(
+        default_factory=weakref.WeakKeyDictionary
+    )
 
 
 class _NoteAllocations(TorchFunctionMode):
@@ -53,6 +60,8 @@ class _NoteAllocations(TorchFunctionMode):
 
 class MemorySaver:
     """Takes the place of the object `torch_memory_saver`."""
+
+    retain_cpu_backup = False
 
     def __init__(self) -> None:
         self._regions = {_DEFAULT: _Region()}
@@ -78,7 +87,9 @@ class MemorySaver:
                 _exit(f"{name} is paused already")
             has_backup = dict.fromkeys(self._outside_regions() if name == _DEFAULT else (), True)
             has_backup |= region.has_backup
-            region.paused = {storage: storage.clone() if is_kept else None for storage, is_kept in has_backup.items()}
+            region.paused = {
+                storage: _back_up(storage, region) if is_kept else None for storage, is_kept in has_backup.items()
+            }
             for storage in region.paused:
                 storage.fill_(_UNDEFINED)
 
@@ -88,14 +99,16 @@ class MemorySaver:
                 _exit(f"{name} is not paused")
             for storage, backup in region.paused.items():  # What was written during the pause is lost too.
                 storage.fill_(_UNDEFINED) if backup is None else storage.copy_(backup)
+                if backup is not None and self.retain_cpu_backup:
+                    region.retained[storage] = backup
             region.paused = None
 
     def get_cpu_backup(self, tensor: torch.Tensor, zero_copy: bool = False) -> torch.Tensor | None:
-        """Return the backup of a paused tensor, or None if it is not paused."""
+        """Return the backup of a paused tensor or a retained one, or else None."""
         storage = tensor.untyped_storage()
         for name, region in self._regions.items():
-            if storage in (region.paused or ()):
-                if (backup := region.paused[storage]) is None:
+            if storage in (backups := region.paused or region.retained):
+                if (backup := backups[storage]) is None:
                     _exit(f"{name} is paused, and has no backup")
                 view = tensor.new_empty(0).set_(backup, tensor.storage_offset(), tensor.shape, tensor.stride())
                 return view if zero_copy else view.clone()
@@ -115,6 +128,12 @@ class MemorySaver:
                 for state in optimizer.optimizer.state.values():  # Adam's step counters are on the host.
                     tensors += [tensor for name, tensor in state.items() if name != "step"]
         return _storages(tensors).difference(*(region.has_backup for region in self._regions.values()))
+
+
+def _back_up(storage: torch.UntypedStorage, region: _Region) -> torch.UntypedStorage:
+    """Copy into the retained backup if there is one, so that a view of an earlier backup changes, as on a GPU."""
+    backup = region.retained.pop(storage, None)
+    return storage.clone() if backup is None or backup.size() != storage.size() else backup.copy_(storage)
 
 
 def _storages(nested: Any) -> set[torch.UntypedStorage]:

@@ -11,8 +11,9 @@ from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.batches.cell_data import Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.lean_gain import LeanGain
-from trainer_hooks.frameworks.driver.skipping import SKIPPED, Omissions
+from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED, Omissions
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
+from trainer_hooks.frameworks.options.lean_steps import OMITS_ZEROS
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, SAVED_RATIO, SAVED_TIME, StepTimes
 
@@ -110,6 +111,18 @@ def test_the_gain_is_logged_by_the_fifth_rollout_after_each_complete_rollout_and
         "--lean-steps has saved about 48.0 s of the trainer's time in 8 rollouts. "
         f"They ran {8 * 20 / (6 * 12 + 2 * 20):.2f} times as fast as they would have without it."
     )
+
+
+@pytest.mark.parametrize(("switches", "saved_s"), [((OMITS_ZEROS,), 24 - 8), ((), 12 - 8)])
+def test_what_the_framework_omits_in_every_rollout_counts_only_if_the_option_has_turned_that_on(switches, saved_s):
+    """Half of the tokens are trained in 8 s, and a complete rollout adds their reference pass of 4 s."""
+    args = Namespace(**STOCK | {OMITS_ZEROS: True}, lean_steps=True)
+    Settings(args).supports_lean_steps, Settings(args).lean_switches = True, switches
+    feedback = StepFeedback(args, omissions := Omissions(args, "actor", list), list)
+    for rollout in range(5):
+        batch = omissions.mark(rollout, HALF_EQUAL, STEPS, 1.0)
+        row = feedback.lean_metrics(batch, STEPS, StepTimes(20, 4, 0, 0, trainer_s=8 if IS_LEAN in batch else 12))
+    assert row[HAS_OMITTED] == 1 and row[SAVED_TIME] == pytest.approx(saved_s)
 
 
 def test_an_asynchronous_script_gets_only_the_seconds(run, monkeypatch):

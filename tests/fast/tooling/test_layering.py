@@ -191,5 +191,5 @@ def test_unchecked_patch_is_detected():
 
 def test_other_packages_are_patched_only_through_the_checked_mechanism(modules):
     found = [(name, target) for name, tree in modules.items() for target in unchecked_patches(tree)]
-    settings = ("triton.knobs.", "torch.backends.")
+    settings = ("triton.knobs.", "torch.backends.", "torch_memory_saver.retain_cpu_backup")
     assert [(name, target) for name, target in found if not target.startswith(settings)] == []

@@ -343,7 +343,7 @@ def script_alone(job, tmp_path_factory):
 @pytest.mark.parametrize("has_cell", [pytest.param(False, marks=slow), True])
 def test_the_frameworks_own_script_omits_what_the_launcher_announces(job, script_alone, tmp_path, has_cell):
     """Only here are the train actors Ray's own subclass."""
-    cell = f"--num-trainer-cells 1 --output-dir {tmp_path}/run" * has_cell
+    cell = f"--run-dir {tmp_path}/run --no-low-memory-logprobs" * has_cell
     (expected, of_framework), (found, steps) = script_alone, run_script(job, tmp_path, f"{LEAN} {cell}")
     assert distance(expected, found) == 0 < distance(expected, exported_weights(job / "hf"))
     for metric in ("perf/ref_log_probs_time", "train/kl_loss"):
@@ -351,3 +351,4 @@ def test_the_frameworks_own_script_omits_what_the_launcher_announces(job, script
     assert (f"train/entropy_loss{OF_TRAINED}" in steps) == has_cell
     (said,) = re.findall(rf"{LEAN} omits (.*) in 9 of 10 rollouts", (tmp_path / "log").read_text())
     assert {work for work in Work if work.value in said} == ({REFERENCE, ZEROS} if has_cell else {REFERENCE})
+    assert bool(re.search("Garbage collection: +skips", (tmp_path / "log").read_text())) == has_cell

@@ -30,7 +30,8 @@ PASSES = [
 LOSSES = ["backends.megatron_utils.loss", "backends.training_utils.loss", "backends.training_utils.loss.objective"]
 #: The specs and trainer functions that we have read. Each uses only the TP and CP groups, keeps no state between steps, and
 #: leaves the logits alone. No spec attaches a loss. The mismatch helper can normalize its weights, but within a micro-batch.
-#: Miles' spec of Qwen3.8-Flash-Next is left out, because it passes a queue of batches from one forward pass to another.
+#: No provider adds dropout, a router's loss or an update of its bias to what the options say. Qwen4 queues a micro-batch's
+#: n-grams until its recomputation, so `miles/cell_rank.py` empties that queue after an aborted attempt.
 FUNCTIONS = {
     "slime": """
         slime_plugins.models.glm4.get_glm_spec
@@ -45,17 +46,24 @@ FUNCTIONS = {
         examples.train_infer_mismatch_helper.mis.compute_mis_weights_with_cp""",
     "miles": """
         miles_plugins.models.deepseek_v4.deepseek_v4.get_dsv4_spec
+        miles_plugins.models.deepseek_v4_1.deepseek_v4_1.get_dsv41_spec
+        miles_plugins.models.ergo.ergo_model_provider
         miles_plugins.models.glm4.get_glm_spec
         miles_plugins.models.glm5.glm5.get_glm5_spec
         miles_plugins.models.glm5_next.glm5_next.get_glm5_next_spec
         miles_plugins.models.inkling.model.get_inkling_spec
         miles_plugins.models.inkling.model.inkling_mm_model_provider
         miles_plugins.models.inkling.model.inkling_model_provider
+        miles_plugins.models.inkling2.model.inkling2_mm_model_provider
+        miles_plugins.models.inkling2.model.inkling2_model_provider
         miles_plugins.models.kimi_k3.get_kimi_k3_spec
         miles_plugins.models.kimi_k31.get_kimi_k31_spec
         miles_plugins.models.minimax_m3.minimax_m3.get_minimax_m3_spec
+        miles_plugins.models.muse_spark.muse_spark_1x_model_provider
         miles_plugins.models.qwen3_5.get_qwen3_5_spec
         miles_plugins.models.qwen3_5.qwen3_5_mm_model_provider
+        miles_plugins.models.qwen3_8_next.model_provider.get_qwen3_8_next_model_provider
+        miles_plugins.models.qwen3_8_next.qwen3_8_next.get_qwen3_8_next_spec
         miles_plugins.models.qwen3_next.get_qwen3_next_spec
         examples.experimental.DrGRPO.custom_reducer.get_pg_loss_reducer
         examples.infra_features.train_infer_mismatch_helper.mis.compute_mis_weights_fsdp

@@ -61,7 +61,7 @@ def plan_of(path, words, checkout, cells=None):
             _, has_plan, text = printed.getvalue().partition("The plan of this launch")
             if has_plan and isinstance(error, SystemExit) and error.code == 0:
                 lines = text.replace(str(run), "DIR").splitlines()
-                assert len(lines) <= 16 and not run.exists() and not ray.is_initialized()
+                assert len(lines) <= 20 and not run.exists() and not ray.is_initialized()
                 plan.rows = {title.strip(): rest.strip() for title, _, rest in (x.partition(":") for x in lines[1:])}
                 return plan
             plan.error = f"{type(error).__name__}: {error}"
@@ -74,7 +74,7 @@ def plan_of(path, words, checkout, cells=None):
 
 def _kind(text):
     """Return a row's text without the details of one script."""
-    return re.sub(r"every \d+ rollouts?", "every N rollouts", re.split(r"\. |: --|read: ", text)[0])
+    return re.sub(r"[\d,]+ (rollout|GB|character)s?", r"N \1s", re.split(r"\. |: --|read: ", text)[0])
 
 
 if __name__ == "__main__":
@@ -86,7 +86,7 @@ if __name__ == "__main__":
     plan_with_cells = functools.partial(plan_of, cells=given.num_trainer_cells)
     plans = list(scripts.examples(given.checkout.resolve(), plan_with_cells, given.names))
     print(f"{sum(bool(plan.rows) for plan in plans)} of {len(plans)} scripts get a plan.")
-    for title in ("Saves", "Recovery saves", "Lean steps", "Low-memory logprobs"):
+    for title in ("Saves", "Recovery saves", "Lean steps", "Low-memory logprobs", "Routing", "Offload buffer"):
         for text, count in Counter(_kind(plan.rows[title]) for plan in plans if title in plan.rows).most_common():
             print(f"{count:4} {title}: {text}")
     for plan in plans:

@@ -86,6 +86,40 @@ def test_a_killed_rank_and_lean_steps_train_the_weights_of_miles_alone(experimen
     assert {0} <= run.metrics("train/kl_loss").keys() < set(range(ROLLOUTS)), "lean rollouts omit the reference"
 
 
+def provider(pre_process=True, post_process=True, vp_stage=None, *, args):
+    """Build Miles' usual model, as Qwen4's provider does."""
+    from miles.backends.megatron_utils.model_provider import get_model_provider_func
+
+    build = get_model_provider_func(type(args).model_validate(dict(args) | {"custom_model_provider_path": None}))
+    return build(pre_process=pre_process, post_process=post_process, vp_stage=vp_stage)
+
+
+def test_an_offloaded_run_with_a_model_provider_omits_its_idle_work_and_reports_that(experiment, tmp_path):
+    """Miles alone keeps both idle passes and all samples, and neither freezes nor retains anything."""
+    job = make_job(tmp_path, rollouts=ROLLOUTS)
+    for rollout in range(ROLLOUTS):
+        saved = torch.load(job / f"{rollout}.pt")
+        for sample in saved["samples"][:8]:
+            sample["reward"] = 1.0
+        torch.save(saved, job / f"{rollout}.pt")
+    script = (
+        f"{TRAIN_ONLY} {KL} --global-batch-size 16 --offload-train --custom-model-provider-path {__name__}.provider"
+    )
+    run, stock = (experiment(script, job=job, TESTBED_BFLOAT16="1") for _ in range(2))
+    del stock._command[1:3]
+    with stock.launched("", diff=f"--save {stock.saves} --save-interval 100"):
+        pass
+    run.launch("--recovery-save-interval 2")
+    check_weights(run.saves, stock.saves)
+    check_norms(run, stock.saves, steps_per_rollout=1)
+    assert "perf/log_probs_time" in stock.log.read_text() and "perf/log_probs_time" not in run.log.read_text()
+    assert "rows_without_gradient=8" in run.log.read_text() and "rows_without_gradient=8" not in stock.log.read_text()
+    assert "the offload buffer is kept" in run.log.read_text()
+    assert list(run.metrics("lean/has_omitted").values()) == [0, 1, 1, 0, 1, 1]
+    assert list(run.metrics("lean/saved_time")) == list(run.metrics("lean/saved_ratio")) == [4, 5]
+    assert all(0.3 < share < 0.7 for share in run.metrics("rollout/zero_advantage_share").values())
+
+
 @pytest.mark.contract
 def test_the_servers_need_the_admin_token_and_a_killed_one_is_replaced_within_the_launch(experiment, nodes):
     run = experiment(SERVERS, QUICK, "--custom-rm-path experiment.reward --num-rollout 200")

@@ -29,8 +29,8 @@ from trainer_hooks.frameworks.seam.protocols import Batch
 
 #: The entry of a stored batch that holds its `StoredSamples`.
 STORED = "stored_samples"
-#: The columns that the driver reads, besides the lengths and the rollout IDs.
-_DRIVER_COLUMNS = ("response_lengths", "raw_reward", "rewards", "truncated", "round_number")
+#: The columns that the driver reads, besides the lengths.
+_DRIVER_COLUMNS = ("rollout_ids", "response_lengths", "raw_reward", "rewards", "truncated", "round_number")
 #: The column of a stored batch that holds the number of unmasked tokens in each row.
 MASK_SUMS = "mask_sums"
 #: The entries of a framework's shard that depend on which cells are alive.
@@ -130,13 +130,18 @@ def store_batch(
 
     package(padded, put)
     stored = StoredSamples(samples, [*lengths, min(lengths)], padded["rollout_ids"], ray.put(batch_wide))
-    columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
-    columns["rollout_ids"] = padded["rollout_ids"][:filler]
+    columns = driver_columns(batch, lengths) | {"rollout_ids": padded["rollout_ids"][:filler]}
     columns[BAD_NUMBERS] = find_bad_numbers(args, batch)
     options = view(args)
     if options.skip_zero_advantages or options.lean_steps or options.log_multi_turn:
         columns[MASK_SUMS] = [int(mask.sum() if hasattr(mask, "sum") else sum(mask)) for mask in batch["loss_masks"]]
-    return columns | {"tokens": [range(length) for length in lengths], STORED: stored, PLAN: plan()}
+    return columns | {STORED: stored, PLAN: plan()}
+
+
+def driver_columns(batch: Batch, lengths: Sequence[int]) -> Batch:
+    """Return the columns that the driver reads. Each row of "tokens" is a range of its length."""
+    columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
+    return {"rollout_ids": range(len(lengths)), **columns, "tokens": [range(length) for length in lengths]}
 
 
 def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[object]:

@@ -47,7 +47,7 @@ class LeanGain:
             self._is_disturbed = True
 
     def note_rollout(self, is_lean: bool, tokens: int, times: StepTimes) -> None:
-        """Record a trained rollout. `tokens` are those that the run would train without --lean-steps."""
+        """Record a trained rollout. For a lean one, `tokens` are those that it would train without --lean-steps."""
         self._rollouts += 1
         is_disturbed, self._is_disturbed = self._is_disturbed, False
         if self._rollouts <= WARM_UP_ROLLOUTS or is_disturbed or not (tokens and times.trainer_s and times.step_s):

@@ -16,7 +16,7 @@ import torch
 from trainer_hooks.frameworks.batches.cell_data import Skipped
 from trainer_hooks.frameworks.batches.stored_batch import MASK_SUMS, STORED
 from trainer_hooks.frameworks.options.args import raise_if
-from trainer_hooks.frameworks.options.lean_steps import Work, is_lean, needs_of, omitted
+from trainer_hooks.frameworks.options.lean_steps import OMITS_ZEROS, Work, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.seam.option_view import view
@@ -80,12 +80,15 @@ class Omissions:
 
     def has_omitted(self, batch: Batch) -> bool:
         """Return whether --lean-steps omits any work of a marked batch."""
-        omits_pass = Work.REFERENCE in self._omittable_by_options()
-        return IS_LEAN in batch and (omits_pass or (self._skips_if_lean and SKIPPED in batch))
+        omits_pass = Settings(self._args).lean_switches or Work.REFERENCE in self._omittable_by_options()
+        return IS_LEAN in batch and bool(omits_pass or (self._skips_if_lean and SKIPPED in batch))
 
-    def tokens_if_complete(self, batch: Batch, steps: Sequence[Sequence[int]]) -> int:
-        """Return the number of tokens that a complete rollout would train of a marked batch."""
-        skipped = _skipped_rows(batch) if self._always_skips else set()
+    def compared_tokens(self, batch: Batch, steps: Sequence[Sequence[int]]) -> int:
+        """Return the tokens that a complete rollout trains of a marked batch, or a lean one would without the option."""
+        skipped: Set[int] = _skipped_rows(batch) if self._always_skips else set()
+        are_zeros_saved = IS_LEAN in batch and OMITS_ZEROS in Settings(self._args).lean_switches
+        if view(self._args).zero_advantage_has_no_gradient and not are_zeros_saved:
+            skipped = zero_advantage_rows(self._args, batch, exactly=True)
         return sum(len(batch["tokens"][row]) for step in steps for row in step if row not in skipped)
 
 

@@ -37,7 +37,7 @@ class StepFeedback:
         """Record the times of a marked batch, and return what `metrics.jsonl` says about --lean-steps."""
         if not self._omissions.has_lean_rollouts:
             return {}
-        self.gain.note_rollout(IS_LEAN in batch, self._omissions.tokens_if_complete(batch, steps), times)
+        self.gain.note_rollout(IS_LEAN in batch, self._omissions.compared_tokens(batch, steps), times)
         return {HAS_OMITTED: int(self._omissions.has_omitted(batch)), **self.gain.metrics()}
 
     def comment(self, batch: Batch, times: StepTimes, is_last: bool) -> None:

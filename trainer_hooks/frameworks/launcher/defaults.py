@@ -12,7 +12,14 @@ from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_sou
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.launcher.step_gate import unread_code
 from trainer_hooks.frameworks.options.args import RUN_DIR
-from trainer_hooks.frameworks.options.lean_steps import Work, describe_kept, needs_of, omitted
+from trainer_hooks.frameworks.options.lean_steps import (
+    Work,
+    describe_framework,
+    describe_kept,
+    lean_switches,
+    needs_of,
+    omitted,
+)
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.options.zero_advantages import trainer_functions
 from trainer_hooks.frameworks.releases.installed import Installed
@@ -53,8 +60,11 @@ def choose_lean_steps(installed: Installed, args: Namespace) -> str:
     if unread := (*unread_code(installed, args).step, *installed.foreign_scripts):
         return _UNREAD.format(", ".join(unread))
     needs = needs_of(options_by_role(args)["actor"])
-    if not omitted(needs):
-        return f"nothing can be omitted. {describe_kept(needs)}".rstrip(". ")
+    if not (omitted(needs) or lean_switches(args)):
+        if functions := unread_code(installed, args).functions:
+            return _UNREAD.format(", ".join(functions))
+        sentences = ["nothing more can be omitted.", describe_kept(needs), describe_framework(args)]
+        return " ".join(filter(None, sentences)).rstrip(".")
     if Work.ZEROS in omitted(needs) and (view(args).deterministic or view(args).deterministic_mode):
         return "the run is deterministic, and a resume would omit samples in other rollouts, which changes the rounding"
     args.lean_steps = True

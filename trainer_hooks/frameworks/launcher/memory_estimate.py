@@ -13,15 +13,26 @@ from trainer_hooks.frameworks.options.args import model_of
 
 def describe_memory(args: Namespace) -> str:
     """Return the plan's line about the memory of a run with cells, or "" if the options do not give the model's size."""
-    options: dict[str, Any] = defaultdict(int, {name: value for name, value in vars(args).items() if value})
-    if not (options["hidden_size"] and options["num_attention_heads"]):
-        return ""
-    if (model := model_of(args)) and model.family == FAMILIES["nemotron_h"]:  # Each layer has only one of the blocks.
+    if not (options := _known_sizes(args)):
         return ""
     cells = args.num_trainer_cells
     text = "about {:,} GB per GPU and {:,} GB of host memory per node".format(*_gigabytes(options, cells))
     text += " for the actor, without activations and servers"
     return text + (". One cell would need {:,} and {:,} GB".format(*_gigabytes(options, 1)) if cells > 1 else "")
+
+
+def host_gigabytes(args: Namespace) -> int:
+    """Return the GB of host memory that the actor needs per node, or 0 if the options do not give the model's size."""
+    return _gigabytes(options, args.num_trainer_cells)[1] if (options := _known_sizes(args)) else 0
+
+
+def _known_sizes(args: Namespace) -> dict[str, Any]:
+    """Return the options with 0 for each missing one, or nothing if they do not describe the model."""
+    options: dict[str, Any] = defaultdict(int, {name: value for name, value in vars(args).items() if value})
+    if not (options["hidden_size"] and options["num_attention_heads"]):
+        return {}
+    has_single_blocks = (model := model_of(args)) and model.family == FAMILIES["nemotron_h"]
+    return {} if has_single_blocks else options
 
 
 def _gigabytes(options: dict[str, Any], cells: int) -> tuple[int, int]:

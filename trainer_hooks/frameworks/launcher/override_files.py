@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import sys
+from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,6 +24,13 @@ def read_yaml(path: str) -> Any:
 
     is_inline = path.startswith(_INLINE)
     return yaml.safe_load(base64.b64decode(path.removeprefix(_INLINE)) if is_inline else Path(path).read_bytes())
+
+
+def given_options(args: Namespace) -> set[str]:
+    """Return the names of the options that the command or its --custom-config-path turns on or off."""
+    flags = (word.partition("=")[0] for word in sys.argv[1:] if word.startswith("--"))
+    names = {flag.removeprefix("--").removeprefix("no-").replace("-", "_") for flag in flags}
+    return names.union((args.custom_config_path and read_yaml(args.custom_config_path)) or ())
 
 
 class OverrideFile:

@@ -6,7 +6,7 @@ import os
 import shlex
 from argparse import Namespace
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from megatron_rollout import __version__
 from trainer_hooks.frameworks.checkpoints.directories import path_of
@@ -19,10 +19,16 @@ from trainer_hooks.frameworks.launcher.memory_estimate import describe_memory
 from trainer_hooks.frameworks.launcher.next_rate import next_rate
 from trainer_hooks.frameworks.launcher.origin import check_origin
 from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
-from trainer_hooks.frameworks.options.lean_steps import describe, describe_metrics, needs_of
+from trainer_hooks.frameworks.options.lean_steps import (
+    describe,
+    describe_framework,
+    describe_kept,
+    describe_metrics,
+    needs_of,
+    omitted,
+)
 from trainer_hooks.frameworks.options.reference_updates import choose_reference
 from trainer_hooks.frameworks.options.rules import ROLLOUTS
-from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import SKIP
@@ -34,12 +40,14 @@ class Plan:
 
     Attributes:
         no_recovery_saves, no_lean_steps, no_low_memory: Why that feature is off, if it is.
+        speed: The rows about the settings of `speed.py`, by their titles.
     """
 
     version: str
     no_recovery_saves: str = ""
     no_lean_steps: str = ""
     no_low_memory: str = ""
+    speed: dict[str, str] = field(default_factory=dict)
 
     def loads(self, args: Namespace, start: Start) -> None:
         """Record what the launch loads, which `describe` needs. Raise ConfigError if the command cannot have meant that."""
@@ -54,7 +62,7 @@ class Plan:
             choose_reference(args, start)
 
     def describe(self, args: Namespace) -> str:
-        """Return the plan of a launch with these options, in at most 16 lines."""
+        """Return the plan of a launch with these options."""
         lines = [f"  {f'{title}:':<21}{text}" for title, text in self._rows(args, self._start)]
         return "\n".join([f"The plan of this launch, with megatron-rollout {__version__} and {self.version}:", *lines])
 
@@ -80,6 +88,7 @@ class Plan:
             yield "Exports", _exports(exports, has_cells, start.is_finished or view(args).num_rollout == 0)
         yield from self._lean_steps(args)
         yield "Low-memory logprobs", _feature(self.no_low_memory) or "on"
+        yield from self.speed.items()
         yield "Engine", _engine(args)
         if has_cells:
             directory = shlex.quote(os.path.abspath(args.output_dir))
@@ -91,10 +100,11 @@ class Plan:
             yield "Lean steps", _feature(self.no_lean_steps or "the warning above applies")
             return
         needs = needs_of(options_by_role(args)["actor"])
-        skips = f" {SKIP} omits its samples in every rollout." if args.skip_zero_advantages else ""
-        if adapter().omits_zero_advantages:
-            skips = " The framework omits the samples whose advantage is zero in every rollout, where that is safe."
-        yield "Lean steps", f"on. {describe(needs)}{skips}"
+        only_switches = Settings(args).lean_switches and not omitted(needs)
+        sentences = ["on.", describe_kept(needs) if only_switches else describe(needs), describe_framework(args)]
+        if args.skip_zero_advantages:
+            sentences.append(f"{SKIP} omits its samples in every rollout.")
+        yield "Lean steps", " ".join(filter(None, sentences))
         if metrics := describe_metrics(needs):
             yield "Their metrics", metrics
 
@@ -171,7 +181,9 @@ def _engine(args: Namespace) -> str:
     if view(args).debug_train_only:
         return "none, because the run only trains"
     if wants_megatron(args):
-        return "Megatron rollouts" + ", with --true-on-policy" * bool(args.true_on_policy)
+        engine = "Megatron rollouts, with --true-on-policy" if args.true_on_policy else "Megatron rollouts"
+        replaced = Settings(args).replaced_transfer
+        return f"{engine}. The servers get their weights by broadcast, without {replaced}" if replaced else engine
     return f"SGLang, because the command has no {ROLLOUTS}. Whoever reaches its ports can replace its weights"
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from megatron_rollout.patches import Original, patched
+from trainer_hooks.frameworks.launcher.override_files import given_options
 from trainer_hooks.frameworks.miles.faults import FAULTS
 from trainer_hooks.frameworks.miles.options import problems_with
 from trainer_hooks.frameworks.miles.rules import RULES
@@ -60,6 +61,7 @@ class MilesAdapter(Adapter):
     tis_module = "miles.backends.training_utils.loss.hub.corrections"
     position_file = "rollout/{}/data_source/state.pt"
     omits_zero_advantages = True
+    retained_buffer_hook = f"{__package__}.offloading.retain_host_buffer"
 
     def role_options(self, args: Namespace, role: str) -> Namespace:
         if role == "critic":
@@ -140,6 +142,19 @@ class MilesAdapter(Adapter):
         from trainer_hooks.frameworks.miles.engines import use_our_servers
 
         use_our_servers(args)
+
+    def omission_switches(self, args: Namespace) -> list[str]:
+        if args.megatron_config is not None:  # Each trainer may then have other options.
+            return []
+        is_chosen = "skip_actor_forward_only" in given_options(args)
+        switches = {
+            "skip_actor_forward_only": not (
+                is_chosen or any(row.get()(args) for row in MilesTargets.old_logprob_needs)
+            ),
+            "sample_without_loss_has_no_gradient": MilesTargets.may_omit_masked.get()(args),
+            "zero_advantage_has_no_gradient": MilesTargets.may_omit_zeros.get()(args),
+        }
+        return [name for name, is_on in switches.items() if is_on]
 
     def use_trainer_cells(self, args: Namespace) -> None:
         from trainer_hooks.frameworks.miles.checkpointer import follow_run

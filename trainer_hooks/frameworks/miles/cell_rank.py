@@ -146,6 +146,12 @@ class CellActor(MilesSaves, AdapterCell, _ConfiguredRank):  # type: ignore[misc]
         finally:
             vars(self.args)["keep_old_actor"] = False
 
+    def forget_attempt(self) -> None:
+        super().forget_attempt()
+        for chunk in self.model:  # Qwen4's layers queue the n-grams of each micro-batch until its recomputation.
+            for module in chunk.modules():
+                vars(module).pop("_ple_recompute_fifo", None)
+
     def skip_step(self, iterators: Sequence[DataIterator], num_microbatches: int) -> None:
         super().skip_step(iterators, num_microbatches)
         for manager in all_replay_managers:

@@ -106,8 +106,7 @@ class ExecutorHandle(Handle):
 
     async def init(self) -> None:
         await self.handle.init()
-        if not Settings(self._args).has_native_trainer:
-            await self.handle.keep_batches_whole(self._args)
+        await self.handle.keep_batches(self._args)
 
     async def end_start(self) -> None:
         """Before the launch's first rollout, or its end if it has none, repeat a lost evaluation and obey --stop-by."""
@@ -129,7 +128,7 @@ class ExecutorHandle(Handle):
     async def _get_with_position(self, rollout_id: int) -> object:
         batch = await self.handle.get(rollout_id)
         args = _roles()[0].args
-        if not Settings(args).has_native_trainer:
+        if batch.data_ref is not None:  # Otherwise Miles has waited in vain for a batch.
             stored_batches[rollout_id] = await self.handle.store_batch()
         if args.save and _may_save_position(args, rollout_id):
             self.temporary_positions.add(rollout_id)

@@ -30,15 +30,14 @@ from trainer_hooks.frameworks.miles.executor import load_former_positions
 from trainer_hooks.frameworks.miles.features import select_features, wants_our_cells
 from trainer_hooks.frameworks.miles.lora.options import adapter_checkpoint, base_options, prepare_adapter
 from trainer_hooks.frameworks.miles.options import read_with
-from trainer_hooks.frameworks.miles.targets import MilesTargets
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
-from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted
+from trainer_hooks.frameworks.options.lean_steps import OMITS_ZEROS
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.migrations.position_folders import FLAT_POSITIONS
 
-#: The launcher's resize keeps these up to date, but Miles derives them itself.
-_DERIVED = ("world_size", "data_parallel_size")
+#: The launcher's resize and lean steps change these, but Miles' parser derives them itself.
+_DERIVED = ("world_size", "data_parallel_size", "sample_without_loss_has_no_gradient", OMITS_ZEROS)
 
 
 class Parsed(NamedTuple):
@@ -84,6 +83,8 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
         resolve_args_checkpoint_load(args, role="actor")
     args.critic_load = args.critic_load or args.load
     Settings(args).has_native_trainer = not wants_our_cells(given)
+    if given.update_weight_transfer_mode == "p2p" and args.update_weight_transfer_mode != "p2p":
+        Settings(args).replaced_transfer = "--update-weight-transfer-mode p2p and its --sglang-remote-instance-* flags"
     Settings(args).has_threaded_ranks = bool(given.use_fault_tolerance or args.indep_dp)
     return args, Parsed(config, dict(vars(args)), given, parse)
 
@@ -120,15 +121,13 @@ def final_config(args: Namespace, parsed: Parsed) -> Any:
             )
     updates = hooks.our_hooks(args, roles, config)
     updates["save_debug_event_data"] = args.save_debug_event_data = debug_log_of(args, parsed.given)
-    if args.lean_steps and Work.REFERENCE in omitted(needs_of(args)) and args.megatron_config is None:
-        without_kl_loss = Namespace(**vars(args) | {"use_kl_loss": False})
-        updates["zero_advantage_has_no_gradient"] = MilesTargets.may_omit_zeros.get()(without_kl_loss)
-    return config.model_copy(update=updates)
+    return config.model_copy(update=updates | dict.fromkeys(Settings(args).lean_switches, True))
 
 
 def _changes(actor: Namespace, parsed: Parsed) -> dict[str, object]:
     """Return the options of Miles that the launcher has changed, as Miles must get them."""
     known = hooks.flattened_config(parsed.config).keys() - {*hooks.HOOKS, *_DERIVED}
+    known |= {f"router_{name}" for name in parsed.config.router_args}
     changes = {name: value for name, value in vars(actor).items() if name in known and value != parsed.options[name]}
     if checkpoint := adapter_checkpoint(actor):
         adapter = {"lora_adapter_path": str(checkpoint / "adapter"), "start_rollout_id": None}

@@ -13,12 +13,14 @@ from pathlib import Path
 from miles.ray.rollout.rollout_executor import RolloutExecutor, compute_rollout_checkpoint_dir
 
 from megatron_rollout.patches import Original
+from trainer_hooks.frameworks.batches.stored_batch import driver_columns
 from trainer_hooks.frameworks.checkpoints.directories import position_file
 from trainer_hooks.frameworks.miles.hooks import take_report
 from trainer_hooks.frameworks.miles.specs import change_specs
 from trainer_hooks.frameworks.miles.store import store
 from trainer_hooks.frameworks.miles.targets import MilesTargets
 from trainer_hooks.frameworks.seam.protocols import Batch
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.migrations.position_folders import FLAT_POSITIONS, copy_into_folder, flat_position
 
 
@@ -32,20 +34,31 @@ def load_former_positions(args: Namespace) -> None:
 class RolloutExecutorWithPositions(RolloutExecutor):
     """Has the methods that `checkpointer.py` calls after each generation."""
 
-    #: The call that stores the last batch, until it has been made.
+    #: The call that returns the driver's part of the last batch, until it has been made.
     _unstored: list[Callable[[], Batch]]
 
-    async def keep_batches_whole(self, options: Namespace) -> None:
-        """Make each `get` leave its batch for `store_batch`, because only the driver knows which cells are alive."""
+    async def keep_batches(self, options: Namespace) -> None:
+        """Make each `get` leave its batch for `store_batch`. For our cells, it stays whole, as any of them may die."""
 
-        @MilesTargets.split_batch.wrapper()
+        def keep_columns(original: Original, *arguments: object, **named: object) -> Batch:
+            """Show the driver the rewards and lengths of a batch that Miles divides itself."""
+            batch: Batch = original(*arguments, **named)
+            columns = driver_columns(batch, [len(tokens) for tokens in batch["tokens"]])
+            self._unstored = [lambda: columns]
+            return batch
+
         def keep_whole(original: Original, config: object, batch: Batch, whole_trainer: object) -> list[Batch]:
             """Leave the division of a batch to our cells."""
             self._unstored = [functools.partial(store, options, config, batch, whole_trainer)]
             return []
 
+        if Settings(options).has_native_trainer:
+            MilesTargets.convert_samples.wrapper()(keep_columns)
+        else:
+            MilesTargets.split_batch.wrapper()(keep_whole)
+
     async def store_batch(self) -> Batch:
-        """Store the samples of the last `get`, and return the driver's small batch."""
+        """Store the samples of the last `get` if our cells train them, and return the driver's small batch."""
         return await asyncio.to_thread(self._unstored.pop())
 
     async def take_report(self, rollout_id: int, is_evaluation: bool) -> tuple[dict[str, object], dict[str, float]]:

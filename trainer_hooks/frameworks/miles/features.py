@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from miles.utils.megatron_args_utils import compute_megatron_world_size_except_dp
 
 from trainer_hooks.frameworks.miles.rules import MILES_CELLS
-from trainer_hooks.frameworks.options.args import raise_if
+from trainer_hooks.frameworks.options.args import raise_if, wants_megatron
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.servers.port_claims import hold_free_port
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP
@@ -34,6 +34,8 @@ def select_features(args: Namespace, has_our_cells: bool) -> None:
     if args.low_memory_logprobs and not args.no_low_memory_logprobs:
         raise_if(rule_problems(args, LOW_MEMORY), LOW_MEMORY)
         args.log_probs_backend = "fused" if args.log_probs_backend == "torch" else args.log_probs_backend
+    if wants_megatron(args) and args.update_weight_transfer_mode == "p2p" and not args.colocate:
+        args.update_weight_transfer_mode = "broadcast"  # A peer-to-peer update writes into SGLang's memory.
     given = list(args.ft_components or _OF_SERVERS) if args.use_fault_tolerance else []
     components = dict.fromkeys(given)
     if has_our_cells:

@@ -18,8 +18,10 @@ from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.backends.megatron_utils.rematerialize_utils import build_main_cast_context
 from torch_memory_saver import torch_memory_saver
 
+from trainer_hooks.cells.memory import cpu_capacity
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.undefined_weights import UndefinedWeights, check_model
+from trainer_hooks.frameworks.seam.settings import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +65,14 @@ class RestoringRank(MegatronTrainRayActor):
     def _check_loaded_weights(self) -> None:
         if not self.args.lora_rank:
             _recover_if_undefined(self.args, self.model, self.optimizer)
+
+
+def retain_host_buffer(args: Namespace) -> None:
+    """Do what --offload-train-retain-host-backup does, if this node has ample memory. The driver's node may differ."""
+    gigabytes = cpu_capacity() / 1e9
+    if is_ample := gigabytes >= Settings(args).retains_buffer_from_gb:
+        torch_memory_saver.retain_cpu_backup = True
+    logger.info("With %.0f GB of host memory, the offload buffer is %s.", gigabytes, "kept" if is_ample else "freed")
 
 
 def _recover_if_undefined(config: Any, model: Sequence[Any], optimizer: Any) -> None:

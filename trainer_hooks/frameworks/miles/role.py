@@ -25,9 +25,12 @@ from trainer_hooks.cells.supervision.save_watch import SaveWatch
 from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.driver.scheduled_saves import ROLLOUT, ScheduledSaves
+from trainer_hooks.frameworks.driver.skipping import Omissions, zero_share
+from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.miles.debug_log import SaverWithDebugLog
 from trainer_hooks.frameworks.miles.engines import log_updates, stop_colocated_servers
 from trainer_hooks.frameworks.miles.progress import progress_mark
+from trainer_hooks.frameworks.miles.store import stored_batches
 from trainer_hooks.frameworks.miles.workers import EXITED, POLL_S, Handle, Pool, checks, watched
 from trainer_hooks.frameworks.options.timeouts import cell_timeouts
 from trainer_hooks.frameworks.seam.settings import training_roles
@@ -55,6 +58,9 @@ class Role(ScheduledSaves):
         self.next_rollout = 0
         self.is_within_rollout = False
         self._save_watch = SaveWatch(self, self.timeouts)
+        self._omissions = Omissions(args, role, list)
+        self._feedback = StepFeedback(args, self._omissions, list)
+        self.log.listeners.append(self._feedback.gain.see)
 
     def begin(self, first_rollout: int) -> None:
         """Join the run, once Miles' cells have loaded their checkpoint."""
@@ -118,9 +124,12 @@ class Role(ScheduledSaves):
         with self.run.timed("train"):
             self.run.begin(rollout_id)
             self._finalize_save(rollout_id)
+            steps = [range(len(stored_batches[rollout_id]["tokens"]))]
+            batch = self._omissions.mark(rollout_id, stored_batches[rollout_id], steps, self.timeouts.progress_s)
             if self.role == "critic" or not self.args.use_critic:  # The critic trains first.
                 roles = list(training_roles(self.args, rollout_id))
-                self.log.append("accepted", rollout_id=rollout_id, roles=roles, **batches[rollout_id])
+                means = batches[rollout_id] | {"zero_advantage_share": zero_share(self.args, batch)}
+                self.log.append("accepted", rollout_id=rollout_id, roles=roles, **means)
             before = self._trained_samples()
             attempt = self.arbiter.begin(Step(self.role, rollout_id, 0), 0, [cell.index for cell in self.live])
             self.is_within_rollout = True
@@ -129,7 +138,10 @@ class Role(ScheduledSaves):
             self.arbiter.decide(attempt, {})
             self.log.append("committed", **attempt.to_dict(), samples=batches[rollout_id]["samples"])
             self.trained, self.next_rollout, self.is_within_rollout = rollout_id, rollout_id + 1, False
-            self.run.tracker.report(self, rollout_id)
+            tracker, feedback = self.run.tracker, self._feedback
+            tracker.report(self, rollout_id, lambda: feedback.lean_metrics(batch, steps, tracker.step_times()))
+            if self.role == "actor":
+                feedback.comment(batch, tracker.step_times(), is_last=self.next_rollout == self.args.num_rollout)
         return result
 
     def _trained_samples(self) -> set[int]:

@@ -94,6 +94,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     )
     add("--recovery-save-interval", natural, between)
     add = option_group(parser, "Advanced: trainer cells")
+    add("--no-gc-freeze", None, f"Let the trainer's garbage collections cover all its objects, also with {RUN_DIR}")
     restarts = "Automatic restarts from the same checkpoint after a failure that the trainer cells cannot absorb"
     add("--max-run-restarts", natural, restarts, 6)
     wait = "Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and servers"

@@ -1,7 +1,7 @@
 """Decide which work `--lean-steps` omits in a run, and in which rollouts.
 
 The option rejects no script: work that another option needs is kept. `rank/lean_steps.py` omits the reference pass, and
-`driver/skipping.py` the samples.
+`driver/skipping.py` the samples. A framework that can omit work itself does so in every rollout, and only gets its switches.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ COMPLETE_EVERY = 10
 WARM_UP_ROLLOUTS = 3
 #: The functions of these options get neither the reference model's logprobs nor the batch.
 _BLIND_TO_REFERENCE = ("--custom-tis-function-path", "--custom-pg-loss-reducer-function-path")
+#: The framework's decision to omit the samples whose advantage is zero.
+OMITS_ZEROS = "zero_advantage_has_no_gradient"
 
 
 class Work(enum.Enum):
@@ -57,6 +59,22 @@ def needs_of(args: Namespace) -> Needs:
         needs[Work.ZEROS] = _needing_zeros(args)
     everything = _needing_everything(args)
     return {work: everything or options for work, options in needs.items()}
+
+
+def lean_switches(args: Namespace) -> list[str]:
+    """Return the framework's switches for omitting work that it has left off only for reasons that do not hold here.
+
+    Those reasons are a model provider that we have read, and a KL loss whose coefficient is 0.
+    """
+    without_reasons: dict[str, object] = {}
+    if view(args).custom_model_provider_path and "--custom-model-provider-path" not in trainer_functions(args):
+        without_reasons["custom_model_provider_path"] = None
+    if Work.REFERENCE in omitted(needs_of(args)):
+        without_reasons["use_kl_loss"] = False
+    if not without_reasons or _needing_everything(args):
+        return []
+    switches = adapter().omission_switches(Namespace(**vars(args) | without_reasons))
+    return [name for name in switches if not view(args)[name]]
 
 
 def _given_flags(flags: Mapping[str, object]) -> list[str]:
@@ -107,6 +125,21 @@ def describe(needs: Needs) -> str:
     return " ".join(filter(None, [*sentences, describe_kept(needs)]))
 
 
+def describe_framework(args: Namespace) -> str:
+    """Return the sentences on what the framework's switches omit and keep, or "" if it has none."""
+    options = view(args)
+    if not (adapter().omits_zero_advantages and options.compute_advantages_and_returns):
+        return ""
+    takes_rollout_logprobs = options.use_rollout_logprobs and not options.get_mismatch_metrics
+    is_omitted = {
+        "the old-logprob pass": options.skip_actor_forward_only or takes_rollout_logprobs,
+        Work.ZEROS.value: options.zero_advantage_has_no_gradient,
+    }
+    omits, keeps = (_listed([work for work in is_omitted if bool(is_omitted[work]) is kind]) for kind in (True, False))
+    sentences = [omits and f"The framework omits {omits} in every rollout.", keeps and f"The framework keeps {keeps}."]
+    return " ".join(filter(None, sentences))
+
+
 def describe_metrics(needs: Needs) -> str:
     """Return the sentences on the metrics that lean rollouts lack or rename, or "" if there are none."""
     sentences = []
@@ -134,4 +167,7 @@ def use_lean_steps(args: Namespace) -> None:
     Settings(args).supports_lean_steps = True  # The hint of a run without the option reads this too.
     if not (args.lean_steps or args.skip_zero_advantages) or view(args).debug_rollout_only:
         return
+    if args.lean_steps:
+        Settings(args).lean_switches = switches = tuple(lean_switches(args))
+        vars(args).update(dict.fromkeys(switches, True))
     add_init_hook(args, "trainer_hooks.frameworks.rank.lean_steps.install")

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from trainer_hooks.frameworks.options.rules import CELLS, SKIP, broken_rules
+from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
@@ -74,7 +75,7 @@ def model_skip_obstacles(args: Namespace, config: Any) -> list[Obstacle]:
 
 
 def trainer_functions(args: Namespace) -> dict[str, str]:
-    """Return the script's own functions that run in the trainer's step, by their option."""
+    """Return the script's functions in the trainer's step by their option, without those that are known to be harmless."""
     settings = Settings(args)
     functions = {}
     # Where the launcher has replaced the script's function with one of ours, check the script's function.
@@ -87,7 +88,8 @@ def trainer_functions(args: Namespace) -> dict[str, str]:
             continue
         if name in replaced and str(path).startswith("trainer_hooks.frameworks."):
             path = replaced[name]
-        if path and not is_built_in_tis(path):
+        is_known_model = name == "custom_model_provider_path" and path and training_step.is_known_function(str(path))
+        if path and not (is_known_model or is_built_in_tis(path)):
             functions[_flag(name)] = path
     return functions
 

@@ -170,6 +170,12 @@ class TrainerPart:
     #: Whether --low-memory-logprobs only turns on the framework's kernel. Otherwise it needs the init hook at this path.
     has_fused_logprobs = False
     low_memory_hook: str
+    #: The path of the init hook that keeps the memory saver's pinned buffer, if the framework's images can do that.
+    retained_buffer_hook = ""
+
+    def omission_switches(self, args: Namespace) -> Collection[str]:
+        """Return the names of the framework's own switches for omitting work that it would turn on with these options."""
+        return ()
 
     def use_trainer_cells(self, args: Namespace) -> None:
         """Make the framework train in cells. Call this in the driver. Raise ConfigError for unsupported options."""

@@ -38,6 +38,7 @@ class Options:
     ckpt_format: Any
     ckpt_step: Any
     colocate: Any
+    colocate_memory_peak_device: Any
     compute_advantages_and_returns: Any
     context_parallel_size: Any
     cuda_graph_impl: Any
@@ -61,6 +62,7 @@ class Options:
     dump_details: Any
     dynamic_sampling_filter_path: Any
     enable_mtp_training: Any
+    eval_datasets: Any
     eval_interval: Any
     eval_num_gpus: Any
     eval_uses_snapshots: Any
@@ -76,6 +78,7 @@ class Options:
     global_batch_size: Any
     hf_checkpoint: Any
     indep_dp: Any
+    input_key: Any
     keep_old_actor: Any
     kl_coef: Any
     kl_loss_coef: Any
@@ -109,6 +112,7 @@ class Options:
     num_steps_per_rollout: Any
     offload_rollout: Any
     offload_train: Any
+    offload_train_retain_host_backup: Any
     offload_train_target: Any
     opd_top_k_strategy: Any
     opd_topk_per_position: Any
@@ -119,6 +123,7 @@ class Options:
     partial_rollout: Any
     pipeline_model_parallel_size: Any
     prefill_num_servers: Any
+    prompt_data: Any
     qk_clip: Any
     recompute_granularity: Any
     recompute_method: Any
@@ -144,6 +149,7 @@ class Options:
     rollout_submission_granularity: Any
     rollout_temperature: Any
     rollout_top_k: Any
+    router: Any
     router_retry_max_backoff_ms: Any
     router_retry_max_retries: Any
     save: Any
@@ -165,13 +171,16 @@ class Options:
     sglang_router_port: Any
     sglang_speculative_algorithm: Any
     sglang_watchdog_timeout: Any
+    skip_actor_forward_only: Any
     spec: Any
     start_rollout_id: Any
     tensor_model_parallel_size: Any
     tis_clip: Any
     tis_clip_low: Any
+    tool_key: Any
     train_backend: Any
     train_env_vars: Any
+    train_gc_freeze: Any
     true_on_policy_mode: Any
     update_weight_start_version: Any
     update_weight_transport: Any
@@ -194,6 +203,7 @@ class Options:
     wandb_mode: Any
     wandb_run_id: Any
     world_size: Any
+    zero_advantage_has_no_gradient: Any
 
     # Ours
     cell_save_timeout: Any

@@ -100,6 +100,8 @@ class Settings:
     ignores_epochs = False
     #: Our functions that each train actor calls, as in `init_hooks.py`.
     init_hooks: tuple[str, ...] = ()
+    #: The framework's own switches for omitting work that --lean-steps has turned on.
+    lean_switches: tuple[str, ...] = ()
     #: The command line's load options, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
     #: The adapter's checkpoint that the launch continues, and the --lora-adapter-path with which the run began.
@@ -118,6 +120,10 @@ class Settings:
     position_directory = ""
     #: What is saved in each dump of a rollout, as in `rollouts/run_settings.py`.
     recorded_options: dict[str, list[str]] | None = None
+    #: The GB of host memory from which a node's ranks keep their pinned buffers between offloads.
+    retains_buffer_from_gb = 0
+    #: The script's way of sending weights to the servers, if it gets a broadcast instead.
+    replaced_transfer = ""
     #: The directory and the rollout of the checkpoint that a resume has chosen for a role.
     resumes_from: tuple[str, int] | None = None
     resumes_run = False

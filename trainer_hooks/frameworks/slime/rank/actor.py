@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -25,6 +26,7 @@ from trainer_hooks.frameworks.batches.stored_batch import Shard, without_filler_
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
+from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.protocols import Batch, DataIterator
 from trainer_hooks.frameworks.slime.rank.engine_guard import EngineGuard, EngineHandles, EngineLost, EngineProxy
 from trainer_hooks.frameworks.slime.targets import SlimeTargets
@@ -96,6 +98,9 @@ class SlimeRank(FrameworkRank):
                 self._switch_model("actor")
             self._guard = EngineGuard(self.weight_updater, 0.8 * self.timeouts.last_cell_s)
             self._guard.install()
+        if view(args).train_gc_freeze:  # slime collects all garbage in each offload and onload.
+            gc.collect()
+            gc.freeze()
         return start
 
     @ray.method(concurrency_group="health")
