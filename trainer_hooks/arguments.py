@@ -15,6 +15,7 @@ from megatron_rollout.config.flags import EntryPoint, Number, count, natural, op
 from trainer_hooks.samples.zero_advantages import SKIP
 
 BACKENDS = ("megatron", "sglang")
+ON_DATA_CHANGE, KEEP_POSITION, START_ANEW = "--on-data-change", "keep-position", "start-anew"
 #: The options of the optimizer and of the run's length. A resume takes them from its command, and prints their changes.
 OPTIMIZER_OPTIONS = (
     *("lr", "min_lr", "lr_decay_style", "lr_decay_iters", "lr_warmup_iters", "lr_warmup_fraction", "lr_warmup_init"),
@@ -123,6 +124,8 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     add("--num-trainer-cells", count, cells)
     retry = "Retry a step with the surviving cells, or wait for the replacement"
     add("--on-cell-failure", ("continue", "wait"), retry, "continue")
+    changed = "How a resume goes on if the prompts or their order have changed (default: it is refused)"
+    add(ON_DATA_CHANGE, (KEEP_POSITION, START_ANEW), changed)
     add("--control-port", port, "Port of the dashboard and control API; 0 picks a free one (default: off)")
     add("--control-host", str, "Address of the dashboard and control API", "127.0.0.1", needs="--control-port")
     add = option_group(parser, "Advanced: trainer cells")

@@ -11,7 +11,8 @@ from trainer_hooks.events.log import Event
 class CheckpointRules(Rules):
     """Checks that every loaded checkpoint belongs to this run, and that no other run has overwritten a saved one.
 
-    A checkpoint's identity names the driver that wrote it. None stands for an identity that could not be read.
+    The data must be the checkpoint's too, unless the user has meant to change it. A checkpoint's identity names the driver
+    that wrote it. None stands for an identity that could not be read.
     """
 
     def __init__(self, counts: Counter[str]) -> None:
@@ -32,6 +33,10 @@ class CheckpointRules(Rules):
     def on_restored(self, event: Event) -> None:
         for rollout in event["lost_rollouts"]:
             self._trained_by.pop(rollout, None)
+
+    def on_data_changed(self, event: Event) -> Problems:
+        if not event["intended"]:
+            yield f"prompts may be repeated or skipped, because the data has changed: {', '.join(event['changes'])}"
 
     def on_checkpoint(self, event: Event) -> Problems:
         if event.get("identity") not in (None, self._driver):

@@ -103,6 +103,10 @@ class AheadRules(Rules):
         self._due = self._next = None
         self._new_versions.clear()
 
+    def on_data_changed(self, event: Event) -> None:
+        if event["starts_anew"]:  # The open samples are dropped.
+            self._opened.clear()
+
     def on_refit(self, event: Event) -> None:
         self._new_versions.append(str(event["version"]))
 

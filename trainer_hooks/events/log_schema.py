@@ -210,6 +210,12 @@ KINDS: dict[str, Kind] = {
         {"checkpoint": (str, None), "steps": dict, "version": int, "lost_rollouts": list},
         durable=True,
     ),
+    "data_changed": Kind(
+        "The training data differs from that of the loaded checkpoint. starts_anew: the run goes on with the first prompt, "
+        "and not at the saved position. intended: the launch is a branch, or has --on-data-change.",
+        {"changes": list, "starts_anew": bool, "intended": bool},
+        durable=True,
+    ),
     "fault_injected": Kind(
         "A fault was injected. fault: its id. kills: whether this cell's death is the expected effect; where one "
         "fault kills several cells (a node), each gets an event with an id of its own.",

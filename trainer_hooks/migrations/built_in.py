@@ -40,6 +40,8 @@ def migrate_event(kind: str, fields: dict[str, Any]) -> dict[str, Any]:
 def migrate_run_state(state: dict[str, Any], path: Path) -> None:
     """Add what earlier releases did not store to the contents of the `run.json` at `path`."""
     state["data"].setdefault("legacy_reading", True)  # Up to 31bfec3. The prompts of a run must not change.
+    if isinstance(count := state["data"].get("prompts"), str):  # Up to 0.8.0.
+        state["data"]["prompts"] = int(count.removesuffix(" prompts"))
     state.setdefault("kl_loss_type", "k1")  # The default up to 5eb94af.
     state.setdefault("task_defaults", {"grpo": _RECIPE, "ppo": _RECIPE | _PPO_CHANGES})
     state.setdefault(

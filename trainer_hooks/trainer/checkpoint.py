@@ -255,7 +255,9 @@ class Checkpoints:
         self._load_open(state.get("open", ""))
         self._accepted.difference_update(lost)
         self.actor.arbiter.restore(checkpoint.name, state["steps"], self.actor.version, lost)
-        self.prompts.load_state_dict(migrate_data_position(state["data"], self.prompts))
+        if change := self.prompts.load_state_dict(migrate_data_position(state["data"], self.prompts)):
+            logger.warning("%s.", change.describe())
+            change.log(self.log, is_intended=True)  # `check_load` has refused any other change.
         return int(state["rollout_id"]) + 1
 
     def note_trained(self, rollout_id: int) -> None:

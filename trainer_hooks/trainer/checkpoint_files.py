@@ -178,11 +178,11 @@ def check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     if (saved := state["shards"]) != (now := shards(args)):
         raise ValueError(f"{option}: {args.load} was saved by cells of {saved}, but this run has {now}")
     try:
-        copy(prompts).load_state_dict(migrate_data_position(state["data"], prompts))
-    except ValueError as error:
-        raise ValueError(f"{option}: {error}") from error
+        change = copy(prompts).load_state_dict(migrate_data_position(state["data"], prompts))
     except KeyError as error:
         raise ValueError(f"{option}: {checkpoint / STATE} is damaged: its data position has no {error}") from error
+    if is_resume := goes_on(args) or saves_where_it_loads(args):
+        change.require_choice(prompts.path)
     if args.use_critic and "critic" not in state["files"]:
         raise ValueError(f"{option}: {checkpoint} has no critic, but this run needs one; use the saved run's options")
     settings = _settings_of_ranks(checkpoint, state) | state.get("model", {})
@@ -195,7 +195,7 @@ def check_load(args: argparse.Namespace, prompts: PromptData) -> None:
             _check_weights(args, checkpoint / role, sorted(files), critic=role == "critic")
             check_decay(args, role, mapped_rank(checkpoint / role / min(files))["scheduler"], state["rollout_id"] + 1)
     changed = changed_settings(state.get("configs", {}), model_configs(args))
-    if changed and (goes_on(args) or saves_where_it_loads(args)):
+    if changed and is_resume:
         raise ValueError(
             f"{option}: {checkpoint} was trained with {', '.join(changed)}; use its model, or change that setting in a "
             f"new run, with --from {args.load}, a new --output-dir and a new --save"

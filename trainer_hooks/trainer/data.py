@@ -22,6 +22,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from trainer_hooks.runs.data_change import DataChange, data_identity
 from trainer_hooks.trainer.prompt_files import files_of, read_records
 from trainer_hooks.trainer.prompt_values import Columns, column_of, decoded, fields_of
 
@@ -117,6 +118,7 @@ class PromptData:
         day: The date that chat templates see, which is the run's start (see `on_day`). It is saved with the position.
         metadata_columns: The further columns that are added to the metadata, by default all. A resume may change them.
         legacy_reading: Whether to read the file as release 31bfec3 did. It is saved with the position.
+        on_change: The value of `--on-data-change`.
 
     Raises:
         OSError: The file cannot be read.
@@ -140,6 +142,7 @@ class PromptData:
         tool_key: str = "tools",
         metadata_columns: Sequence[str] | None = None,
         legacy_reading: bool = False,
+        on_change: str | None = None,
     ) -> None:
         if tokenizer is not None and not getattr(tokenizer, "chat_template", None):
             raise ValueError("--apply-chat-template: the tokenizer of --hf-checkpoint has no chat template")
@@ -150,6 +153,7 @@ class PromptData:
         self.seed = seed
         self.day = day or datetime.now()
         self.legacy_reading = legacy_reading
+        self._on_change = on_change
         self.prompts: list[Prompt] = []
         content, answered = hashlib.sha256(), 0
         keys = [input_key, label_key] if label_key else [input_key]
@@ -186,7 +190,7 @@ class PromptData:
             metadata = {name: record.get(name) for name in further or ()} | metadata
             self.prompts.append(Prompt(_checked(text, input_key, where), label, metadata))
             content.update(json.dumps(used, sort_keys=True).encode())
-        self._content = content.hexdigest()[:16]
+        self.identity = data_identity(len(self.prompts), content.hexdigest(), shuffle=shuffle, seed=seed)
         if not self.prompts:
             raise ValueError(f"{option} {path}: the file has no prompts")
         if answered:
@@ -219,27 +223,12 @@ class PromptData:
         position = {"samples": self._samples, "groups": self._groups}
         return {**position, "day": self.day.isoformat(), "legacy_reading": self.legacy_reading, **self.identity}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume at a saved position. `n_samples_per_prompt` may have changed.
-
-        Raises ValueError with every difference if the data or their order have changed.
-        """
-        names = {"prompts": self.option, "shuffle": "--rollout-shuffle", "seed": "--rollout-seed"}
-        names["content"] = f"the content of {self.option}"
-        problems = [
-            f"{names[key]} was {state.get(key)} in the checkpoint, now it is {value}"
-            for key, value in self.identity.items()
-            if state.get(key) != value
-        ]
-        if problems:
-            raise ValueError("; ".join(problems))
-        self._samples, self._groups = state["samples"], state["groups"]
-
-    @property
-    def identity(self) -> dict[str, Any]:
-        """Return the values that determine the sequence of prompts, except the chat template. A resume checks them."""
-        identity = {"prompts": f"{len(self.prompts)} prompts", "content": self._content, "shuffle": self.shuffle}
-        return {**identity, "seed": self.seed} if self.shuffle else identity
+    def load_state_dict(self, state: Mapping[str, Any]) -> DataChange:
+        """Resume at a saved position, and return how the data has changed. `n_samples_per_prompt` may have changed too."""
+        change = DataChange.between(state, self.identity, self._on_change)
+        epoch, position = (0, 0) if change.starts_anew else divmod(state["groups"], state["prompts"])
+        self._samples, self._groups = state["samples"], epoch * len(self.prompts) + min(position, len(self.prompts))
+        return change
 
 
 @lru_cache(maxsize=2)  # Rollouts that run ahead may be in the next epoch.

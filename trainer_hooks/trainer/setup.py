@@ -309,7 +309,9 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
         template_kwargs=args.apply_chat_template_kwargs,
     )
     order: dict[str, Any] = dict(shuffle=args.rollout_shuffle, seed=args.rollout_seed, day=first_day(args))
-    prompts = read(args.prompt_data, n_samples_per_prompt=args.n_samples_per_prompt, **order)
+    prompts = read(
+        args.prompt_data, n_samples_per_prompt=args.n_samples_per_prompt, on_change=args.on_data_change, **order
+    )
     lengths = (len(prompt_ids(tokenizer, prompt.prompt)) for prompt in prompts.prompts)
     # If the files are missing, transformers creates an empty tokenizer.
     if (first := next(lengths)) == 0:

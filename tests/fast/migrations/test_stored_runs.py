@@ -155,7 +155,7 @@ def newer(data):
         ("checkpoints/*/run.json", lambda data: data.replace(b'"groups"', b'"x"'), "", "is damaged.*groups"),
         ("checkpoints/*/actor/*", lambda data: data[:-1], "", "rank-00000.pt is damaged"),
         ("events.jsonl", lambda data: data.replace(b'"seq":5', b'"seq":6'), "", "events.jsonl, line 6: checksum"),
-        ("../prompts.jsonl", lambda data: data.replace(b'"ab"', b'"aa"'), "", "content of --prompt-data"),
+        ("../prompts.jsonl", lambda data: data.replace(b'"ab"', b'"aa"'), "", "digest of their rows.*--on-data"),
         (None, None, "--advantage-estimator ppo", "has no critic"),
         (None, None, "--use-distributed-optimizer --output-dir new", "use_distributed_optimizer False"),
         (None, None, "--hf-checkpoint wider", r"hidden_size 16 \(now 64\)"),

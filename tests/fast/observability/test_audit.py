@@ -283,6 +283,15 @@ def test_a_restarted_driver_begins_with_new_processes(tmp_path: Path) -> None:
     assert report.problems == [] and report.counts["shrinks"] == report.counts["heals"] == 1
 
 
+@pytest.mark.parametrize("is_intended", [False, True])
+def test_changed_data_is_a_problem_unless_the_user_has_meant_it(tmp_path: Path, is_intended: bool) -> None:
+    run = failures(tmp_path / "log")
+    run.events.insert(-1, ("data_changed", dict(changes=["3 (now 2)"], starts_anew=False, intended=is_intended)))
+    report = audit(read_events(run.write()))
+    assert report.counts["data_changed"] == 1
+    assert ["the data has changed: 3 (now 2)" in text for text in report.problems] == ([] if is_intended else [True])
+
+
 def test_a_run_that_began_in_another_log_may_go_back_to_its_checkpoint_again(tmp_path: Path) -> None:
     """All cells die before the first checkpoint of this log."""
     run = Run(tmp_path / "log")

@@ -20,7 +20,7 @@ from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.events.log import EventLog, read_events
 from trainer_hooks.stop.ending import Ending
 from trainer_hooks.trainer.checkpoint import Checkpoints, RunLost, complete
-from trainer_hooks.trainer.data import Sample
+from trainer_hooks.trainer.data import PromptData, Sample
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.step.driver import ModelGroup
 
@@ -129,6 +129,22 @@ def test_retention_of_checkpoints_and_spill_files(tmp_path: Path) -> None:
     kept = [rollout_id for rollout_id in range(5) if run.checkpoints.kept(rollout_id)]
     assert kept == [4], "should checkpoint 4 be damaged, rollout 4 need not be generated again"
     assert not list(tmp_path.glob("*.partial"))
+
+
+def test_a_restore_with_other_data_logs_the_change(tmp_path: Path) -> None:
+    def data(text: str) -> PromptData:
+        (tmp_path / "data.jsonl").write_text("".join(f'{{"input": "{letter}"}}\n' for letter in text))
+        return PromptData(tmp_path / "data.jsonl", input_key="input", on_change="start-anew")
+
+    run = Run(tmp_path)
+    run.checkpoints.prompts = data("abc")
+    run.checkpoints.prompts.next_batch(1)
+    run.rollout(0)
+    for text, next_prompt in (("abc", "b"), ("xyz", "x")):
+        run.checkpoints.prompts = data(text)
+        run.checkpoints.recover(NoLiveCells("all cells have died"))
+        assert run.checkpoints.prompts.next_batch(1)[0].prompt == next_prompt
+    assert [event["starts_anew"] for event in read_events(run.log.path) if event.kind == "data_changed"] == [True]
 
 
 def test_partial_checkpoints_are_removed_at_startup(tmp_path: Path) -> None:

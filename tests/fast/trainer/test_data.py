@@ -314,18 +314,26 @@ def test_a_restored_position_continues_exactly(
     assert max(counts.values(), default=0) - min((counts[i] for i in range(prompts)), default=0) <= group
 
 
-def test_a_position_of_other_data_is_rejected(write: Any) -> None:
-    read = dict(input_key="input", label_key="label")
-    state = PromptData(write(*numbered(3)), seed=1, **read).state_dict()  # type: ignore[arg-type]
-    PromptData(write(*numbered(3)), seed=2, **read).load_state_dict(state)  # type: ignore[arg-type]
-    other = PromptData(write(*numbered(4), name="other.jsonl"), shuffle=True, **read)  # type: ignore[arg-type]
-    with pytest.raises(ValueError) as error:
-        other.load_state_dict(state)
-    assert "--prompt-data was 3 prompts in the checkpoint, now it is 4 prompts" in str(error.value)
-    assert "--rollout-shuffle was False in the checkpoint, now it is True" in str(error.value)
-    changed = PromptData(write({"input": "another"}, *numbered(2)), **read | {"label_key": None})  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="the content of --prompt-data was "):
-        changed.load_state_dict(state)
+def test_other_data_needs_a_choice_between_its_position_and_its_first_prompt(write: Any) -> None:
+    def resumed(*records: Any, **options: Any) -> tuple[Any, list[tuple[int, int]]]:
+        data = PromptData(write(*records, name="moved.jsonl"), input_key="input", label_key="label", **options)
+        return data.load_state_dict(state), [(sample.index, sample.label) for sample in data.next_batch(2)]
+
+    first = PromptData(write(*numbered(3)), input_key="input", label_key="label", seed=1)
+    first.next_batch(5)
+    state = first.state_dict()
+    same = [b'\xef\xbb\xbf{"label": 0, "input": "prompt 0"}\r', *numbered(3)[1:], b""]
+    change, drawn = resumed(*same, seed=2, on_change="start-anew")
+    assert not change and drawn == [(5, 2), (6, 0)]
+    assert resumed(*numbered(4), on_change="keep-position")[1] == [(5, 2), (6, 3)]
+    assert resumed(*numbered(1), on_change="keep-position")[1] == [(5, 0), (6, 0)]
+    assert resumed(*numbered(4), on_change="start-anew")[1] == [(5, 0), (6, 1)]
+    for change, message in (
+        (resumed(*numbered(4), shuffle=True)[0], r"prompts was 3 \(now 4\).*shuffle was False \(now True\)"),
+        (resumed(*numbered(3)[::-1])[0], "checkpoint: the digest of their rows was "),
+    ):
+        with pytest.raises(ValueError, match=f"{message}.*--on-data-change"):
+            change.require_choice("moved.jsonl")
 
 
 # -- the sample type ------------------------------------------------------------------------------------------------

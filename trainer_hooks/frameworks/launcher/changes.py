@@ -30,7 +30,7 @@ from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_
 _NOT_COMPARED = (
     *NAMES,
     *("critic_load", "critic_save", "save", "run_dir", "output_dir", "from_run", "dry_run", "megatron_config_path"),
-    *("stop_by", SETTINGS, *DUMPS, *STAGING),
+    *("stop_by", "on_data_change", "rollout_data_reset_on_load", SETTINGS, *DUMPS, *STAGING),
 )
 #: The plugin replaces these after parsing, so the options in a checkpoint up to 0.7.0 do not show what was given.
 _REPLACED = """data_source_path custom_megatron_init_path custom_rollout_log_function_path custom_tis_function_path
