@@ -44,13 +44,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(
             "note: the run has not finished. If it is still running, has failed or was killed, audit it with --unfinished"
         )
-    if report.counts.get("inexact"):
-        print("note: some steps ran with fewer cells or other shards, so the run is not bitwise reproducible")
-    if report.counts.get("steps of the framework"):
-        print(
-            "note: the framework itself took the steps. The log shows that each rollout was trained once, and from which "
-            "checkpoint. It cannot show which cell trained a sample, or that the cells' weights agree"
-        )
+    for note in report.notes:
+        print(f"note: {note}")
     if torn:
         print("note: the last line was cut off while it was written, and was ignored")
     counts = {name: f"{name}={count}" for name, count in report.counts.items()}

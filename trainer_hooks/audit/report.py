@@ -17,6 +17,13 @@ from trainer_hooks.events.log import Event
 
 _RULES = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, AheadRules, CheckpointRules, FaultRules)
 
+#: What a clean audit does not show, by the count that calls for the note.
+_NOTES = {
+    "inexact": "some steps ran with fewer cells or other shards, so the run is not bitwise reproducible",
+    "steps of the framework": "the framework itself took the steps. The log shows that each rollout was trained once, and "
+    "from which checkpoint. It cannot show which cell trained a sample, or that the cells' weights agree",
+}
+
 
 @dataclass
 class AuditReport:
@@ -33,6 +40,11 @@ class AuditReport:
     def clean(self) -> bool:
         """Whether the audit found no problem."""
         return not self.problems
+
+    @property
+    def notes(self) -> list[str]:
+        """The limits of this audit."""
+        return [note for count, note in _NOTES.items() if self.counts.get(count)]
 
 
 class Auditor:

@@ -86,9 +86,9 @@ class Record:
         self.served_s = self.service_s(now)
         self.since = None
 
-    def describe(self, now: float) -> str:
+    def describe(self) -> str:
         attempts = self.failed_attempts
-        service = f"{plural(self.failures - attempts, 'failure')} in {self.service_s(now) / 3600:.1f} h of service"
+        service = f"{plural(self.failures - attempts, 'failure')} in {self.served_s / 3600:.1f} h of service"
         return service + (f", and {plural(attempts, 'failed attempt')} to start or connect" if attempts else "")
 
 
@@ -220,10 +220,14 @@ class Ledger:
 
     def describe(self) -> list[str]:
         """For each cell or server that has ever failed, return one line per GPU set that it used, most failures first."""
-        entries = [
-            (record, f"{record.gpus}, under {name_of(owner)}: {record.describe(self.now)}")
-            for owner, records in sorted(self.records.items())
-            if any(record.failures for record in records.values())
-            for record in records.values()
-        ]
-        return [line for _, line in sorted(entries, key=lambda place: -place[0].failures)]
+        totals: dict[tuple[Owner, str], Record] = {}
+        for owner, records in sorted(self.records.items()):
+            if not any(record.failures for record in records.values()):
+                continue
+            for record in records.values():  # The same GPUs have another record in each Ray cluster.
+                total = totals.setdefault((owner, record.gpus), Record(record.gpus))
+                total.served_s += record.service_s(self.now)
+                total.failures += record.failures
+                total.failed_attempts += record.failed_attempts
+        ranked = sorted(totals.items(), key=lambda entry: -entry[1].failures)
+        return [f"{gpus}, under {name_of(owner)}: {total.describe()}" for (owner, gpus), total in ranked]

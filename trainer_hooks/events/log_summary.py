@@ -13,9 +13,9 @@ from typing import Any
 
 import orjson
 
+from trainer_hooks.events.account import PARTS, UNCOUNTED, Account, Span
 from trainer_hooks.events.formats import UnsupportedFormat
 from trainer_hooks.events.log import Event, LogCorrupt, kind_of
-from trainer_hooks.events.lost_time import PARTS, Account
 from trainer_hooks.events.run_reader import RunReader
 from trainer_hooks.events.run_state import State
 
@@ -39,6 +39,9 @@ class LogSummary:
         self.run = RunReader(run)
         self._reader, self._health, self.path = self.run.log, self.run.health, self.run.log.path
         self._start = b""
+        #: The number of the last reply, which a restarted server never repeats, and that in which each span last changed.
+        self._revision = time.time_ns() // 1000
+        self._revisions: list[int] = []
         self._problem = ""
         self._kept: list[dict[str, Any]] = []
         #: The events that will be dropped, by `seq`. Some have not been decoded.
@@ -71,16 +74,17 @@ class LogSummary:
                 self._problem = str(error)
         return 1.0
 
-    def since(self, start: int, state: State | None) -> dict[str, Any]:
+    def since(self, start: int, revision: int, state: State | None) -> dict[str, Any]:
         """Return these entries for a run in this state. A killed driver is a failure whose `seq` is `count`.
 
         - `events`: The condensed events from the `seq` `start` on.
         - `id`: A string that changes when another run's log replaces this one.
         - `count`: The number of events that have been read.
         - `timeline_from`: The time before which per-cell events were dropped, or 0.
-        - `health`: The current values of `RunHealth.metrics`.
-        - `account`: The attributes of `Account`, with the `periods` of the timeline and the names of the `parts`. Its
-          mappings are lists of pairs, and its ranges are [start, stop].
+        - `health`: The current values of `RunHealth.counts`.
+        - `account`: The figures of `Account`, in which mappings are lists of pairs and ranges are [start, stop]. Its
+          `spans` begin at the index `spans_from`, because the earlier ones are as in the reply with this `revision`.
+          Without any, `goodput_by_rollout` is unchanged too, and null.
         - `excluded`: The lines of `RunHealth.describe_exclusions`.
         - `places`: The failures of each GPU set, from `Ledger.describe`.
         - `problem`: Why the rest of the log cannot be read, or "".
@@ -94,8 +98,8 @@ class LogSummary:
             "id": self._start.hex(),
             "count": self._reader.count,
             "timeline_from": timeline_from,
-            "health": self._health.metrics(),
-            "account": _account_record(account, timeline_from),
+            "health": self._health.counts(),
+            "account": self._account_record(account, revision),
             "excluded": self._health.describe_exclusions(),
             "places": self._health.ledger.describe(),
             "problem": self._problem,
@@ -111,21 +115,38 @@ class LogSummary:
         record = _record(event)
         if kind == "committed":
             record.pop("gradient", None)
-            record["health"] = self._health.metrics()
+            record["health"] = self._health.counts()
+        elif "scores" in record:  # An evaluation before training has the same number as the one after the next rollout.
+            record["rollouts_before"] = self.run.progress.rollouts
         self._kept.append(record)
 
+    def _account_record(self, account: Account, revision: int) -> dict[str, Any]:
+        self._revision += 1
+        self._revisions[account.changed_from :] = [self._revision for _ in account.spans[account.changed_from :]]
+        account.changed_from = len(account.spans)
+        spans_from = bisect.bisect(self._revisions, revision)
+        spans = list(map(_span_record, account.spans[spans_from:]))
+        return {
+            "elapsed_s": account.elapsed_s,
+            "lost_s": account.lost_s,
+            "goodput": account.goodput,
+            "goodput_by_rollout": list(account.goodput_by_rollout().items()) if spans else None,
+            "costs": list(account.costs().items()),
+            "lost_rollouts": [(cause, (lost.start, lost.stop)) for cause, lost in account.lost_rollouts.items()],
+            "unsaved": (account.unsaved.start, account.unsaved.stop),
+            "revision": self._revision,
+            "spans_from": spans_from,
+            "spans": spans,
+            "parts": PARTS,
+            "uncounted": UNCOUNTED,
+        }
 
-def _account_record(account: Account, since: float) -> dict[str, Any]:
-    return {
-        "elapsed_s": account.elapsed_s,
-        "lost_s": account.lost_s,
-        "goodput": account.goodput,
-        "costs": [(cause, {part: round(s, 4) for part, s in parts.items()}) for cause, parts in account.costs.items()],
-        "lost_rollouts": [(cause, (lost.start, lost.stop)) for cause, lost in account.lost_rollouts.items()],
-        "unsaved": (account.unsaved.start, account.unsaved.stop),
-        "periods": account.periods(since),
-        "parts": PARTS,
-    }
+
+def _span_record(span: Span) -> tuple[object, ...]:
+    """Return a span's start, its intervals as (end, phase, loss), and its slowdown as (cause, seconds)."""
+    intervals = [(round(interval.end, 4), interval.phase, interval.loss) for interval in span.intervals]
+    slowdown = [(cause, seconds) for (cause, part), seconds in span.losses.items() if part == "slowdown"]
+    return round(span.start, 4), intervals, slowdown
 
 
 def _record(event: Event | bytes) -> dict[str, Any]:

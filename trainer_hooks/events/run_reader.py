@@ -7,9 +7,9 @@ from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
 
+from trainer_hooks.events.account import Account
 from trainer_hooks.events.heartbeat import last_beat
 from trainer_hooks.events.log import Event, LogReader, kind_of
-from trainer_hooks.events.lost_time import Account
 from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.events.run_state import PER_CELL_KINDS, RunState, State
 
@@ -23,6 +23,7 @@ class RunReader:
     def __init__(self, run: Path) -> None:
         self.log, self.progress, self.health = LogReader(run / "events.jsonl"), RunState(), RunHealth()
         self._serving: set[int] = set()
+        self._skipped = b""
 
     def read(self) -> Generator[Event | bytes, None, None]:
         """Account for the new events, and yield them. See `iter_events` for the errors.
@@ -32,9 +33,12 @@ class RunReader:
         with closing(self.log.read_bodies()) as bodies:
             for body in bodies:
                 if (kind := kind_of(body)) in _PER_CELL or (kind == b"refit" and self._is_routine_refit(body)):
+                    self._skipped = body
                     yield body
                     continue
-                event = self.log.decode(body)
+                if kind == b"run_started" and self._skipped:  # The last event of a killed launch dates its end.
+                    self.health.see(self.log.decode(self._skipped))
+                event, self._skipped = self.log.decode(body), b""
                 self._follow_servers(event)
                 self.health.see(event)
                 self.progress.see(event)
@@ -46,7 +50,7 @@ class RunReader:
 
     def account(self, state: State | None) -> Account:
         """Return the account of a run in this state. The cause of a killed driver is the `seq` of the next event."""
-        return self.health.account(self.log.count if state is not None and state.is_killed else None)
+        return self.health.account(self.log.count, state.since) if state and state.is_killed else self.health.account()
 
     def _is_routine_refit(self, body: bytes) -> bool:
         """Return whether a `refit` is a successful weight update of a server that was already serving."""

@@ -20,8 +20,8 @@ from typing import Any
 from megatron_rollout import __version__
 from trainer_hooks.audit.report import Auditor
 from trainer_hooks.cells.supervision.health import DeathKind
+from trainer_hooks.events.account import PARTS, Account
 from trainer_hooks.events.log import Event
-from trainer_hooks.events.lost_time import PARTS, Account
 from trainer_hooks.events.metrics_file import MetricsReader, Row, is_evaluation, supersede
 from trainer_hooks.events.run_reader import RunReader
 from trainer_hooks.events.run_state import State
@@ -161,7 +161,8 @@ def _describe_state(state: State, unsaved: range) -> str:
 
 
 def _describe_goodput(account: Account) -> str:
-    parts = {name: sum(cost.get(part, 0.0) for cost in account.costs.values()) for part, name in PARTS.items()}
+    costs = account.costs().values()
+    parts = {name: sum(cost.get(part, 0.0) for cost in costs) for part, name in PARTS.items()}
     listed = ", ".join(f"{name} {seconds:.1f} s" for name, seconds in parts.items() if seconds >= 0.05)
     text = f"{account.goodput:.1%}; failures cost {account.lost_s:z.1f} s of {account.elapsed_s:.1f} s"
     return f"{text} ({listed})" if listed else text
@@ -189,7 +190,7 @@ def _findings(run: Path) -> Iterator[tuple[str, str]]:
     )
     verdict = verdict_of(auditor, counts.total(), is_under_way=state.is_under_way)
     problems = f"**problems: {verdict.problems}**; `megatron-rollout audit` lists them"
-    yield "Audit", problems if verdict.problems else "clean"
+    yield "Audit", "; ".join([problems if verdict.problems else "clean", *verdict.notes])
     yield "Samples", f"{verdict.samples}, of which {verdict.skipped} were omitted"
     if metrics.broken_lines:
         yield "Metrics", f"**damaged lines: {len(metrics.broken_lines)}**; the figures below lack them"

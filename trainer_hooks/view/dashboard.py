@@ -6,10 +6,12 @@ The folder `page` has the dashboard. `control.ControlServer` serves it too, toge
 from __future__ import annotations
 
 import argparse
+import json
 import re
 import secrets
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from dataclasses import asdict
 from pathlib import Path
 
 from starlette.applications import Starlette
@@ -27,6 +29,7 @@ from trainer_hooks.events.formats import UnsupportedFormat
 from trainer_hooks.events.log import LogCorrupt, iter_events
 from trainer_hooks.events.metrics_file import METRICS_FILE
 from trainer_hooks.failures import reject
+from trainer_hooks.runs.launch_record import read_launches
 from trainer_hooks.view.feed import Feed
 
 _PAGE = Path(__file__).with_name("page")
@@ -41,8 +44,8 @@ _PAGE_HEADERS = {"Content-Security-Policy": _POLICY, "Cache-Control": "no-cache"
 def routes(feed: Feed, token: str | None = None, *, open_logs: bool = True) -> list[Route]:
     """Return the routes of the dashboard and of the data files of the run that `feed` follows.
 
-    If `token` is set, prompts and responses require it as a bearer token, and without `open_logs` so do the events and
-    the metrics. The dashboard reads it from the URL's `/#TOKEN`.
+    If `token` is set, the samples and the launches' records require it as a bearer token, and without `open_logs` so do
+    the events and the metrics. The dashboard reads it from the URL's `/#TOKEN`.
     """
     log_token = None if open_logs else token
     files = {path.name: path for path in _PAGE.iterdir()}
@@ -54,9 +57,8 @@ def routes(feed: Feed, token: str | None = None, *, open_logs: bool = True) -> l
 
     def summary(request: Request) -> Response:
         require_token(request, log_token, "events need this run's token")
-        if not re.fullmatch(r"\d{1,18}", rows := request.query_params.get("rows", "0")):
-            raise HTTPException(400, f"rows must be a whole number, got {rows!r:.40}")
-        reply = feed.since(request.path_params["start"], int(rows), with_samples=_is_allowed(request, token))
+        rows, revision = (_whole_number(request, name) for name in ("rows", "revision"))
+        reply = feed.since(request.path_params["start"], rows, revision, has_token=_is_allowed(request, token))
         return Response(reply, media_type="application/json")
 
     def log(request: Request) -> Response:
@@ -67,6 +69,10 @@ def routes(feed: Feed, token: str | None = None, *, open_logs: bool = True) -> l
         require_token(request, token, "samples need this run's token")
         return _file(feed.run / "samples" / f"{request.path_params['rollout']}.jsonl")
 
+    def launches(request: Request) -> Response:
+        require_token(request, token, "the launches' records need this run's token")
+        return Response(json.dumps(list(map(asdict, read_launches(feed.run)))), media_type="application/json")
+
     return [
         Route("/", page),
         Route("/page/{name}", page),
@@ -74,7 +80,14 @@ def routes(feed: Feed, token: str | None = None, *, open_logs: bool = True) -> l
         # The first reply about a long run has several megabytes, and may go through a tunnel to a phone.
         Route("/summary/{start:int}", summary, middleware=[Middleware(GZipMiddleware, compresslevel=1)]),
         Route("/samples/{rollout:int}", samples),
+        Route("/launches", launches),
     ]
+
+
+def _whole_number(request: Request, name: str) -> int:
+    if not re.fullmatch(r"\d{1,18}", text := request.query_params.get(name, "0")):
+        raise HTTPException(400, f"{name} must be a whole number, got {text!r:.40}")
+    return int(text)
 
 
 def _is_allowed(request: Request, token: str | None) -> bool:

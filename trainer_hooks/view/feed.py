@@ -14,6 +14,7 @@ import orjson
 
 from trainer_hooks.events.log_summary import LogSummary
 from trainer_hooks.events.metrics_file import MetricsReader, Row
+from trainer_hooks.runs.launch_record import LAUNCHES
 from trainer_hooks.view.verdict import AuditProcess
 
 #: How many numbers of broken lines the page lists.
@@ -36,8 +37,8 @@ class Feed:
         self._audit: AuditProcess | None = None
         self._reset()
 
-    def since(self, events: int, rows: int, *, with_samples: bool) -> bytes:
-        """Return a JSON object with what a viewer lacks, who has the log up to seq `events` and `rows` rows of metrics.
+    def since(self, events: int, rows: int, revision: int = 0, *, has_token: bool) -> bytes:
+        """Return a JSON object with what a viewer lacks, who has `events` events, `rows` rows and this `revision`.
 
         While `progress`, the fraction of the log that has been read, is below 1, it is the only key. The others are
         those of `LogSummary.since`, and:
@@ -50,7 +51,8 @@ class Feed:
         - `rows`: The new rows of metrics.jsonl, which has `row_count` in all.
         - `broken_rows`: The `count` of that file's broken lines, the `first` few numbers, and why it is `unreadable`.
         - `samples`: The stored rollouts, newest first, as [rollout, a stamp that changes with its file]. It is null
-          without `with_samples`.
+          unless the viewer `has_token`.
+        - `launches`: A stamp that changes with the launches' records, or null without any or without the token.
         """
         with self._lock:
             if self._is_replaced():
@@ -64,7 +66,7 @@ class Feed:
                 self._audit = AuditProcess(self._log.path)
             broken = self._metrics.broken_lines
             reply = {
-                **self._log.since(events, state),
+                **self._log.since(events, revision, state),
                 "progress": 1,
                 "directory": self.run.resolve().name,
                 "view_command": self._view_command,
@@ -74,7 +76,8 @@ class Feed:
                 "rows": self._rows[rows:],
                 "row_count": len(self._rows),
                 "broken_rows": {"count": len(broken), "first": broken[:_LISTED], "unreadable": unreadable},
-                "samples": self._stored_samples() if with_samples else None,
+                "samples": self._stored_samples() if has_token else None,
+                "launches": self._launches_stamp() if has_token else None,
             }
         try:
             return orjson.dumps(reply)
@@ -112,6 +115,11 @@ class Feed:
         except OSError as error:
             return str(error)
         return ""
+
+    def _launches_stamp(self) -> str | None:
+        with suppress(OSError):  # Each record is written by a rename, which changes its folder.
+            return str((self.run / LAUNCHES).stat().st_mtime_ns)
+        return None
 
     def _stored_samples(self) -> list[tuple[int, str]]:
         stored = []

@@ -30,6 +30,7 @@ class Verdict(NamedTuple):
         samples: How many were committed, including the `skipped` ones.
         problems: Their number.
         first_problems: The first few messages.
+        notes: As in `AuditReport`.
     """
 
     events: int
@@ -38,6 +39,7 @@ class Verdict(NamedTuple):
     skipped: int
     problems: int
     first_problems: list[str]
+    notes: list[str]
 
 
 def verdict_of(auditor: Auditor, events: int, *, is_under_way: bool) -> Verdict:
@@ -52,7 +54,7 @@ def verdict_of(auditor: Auditor, events: int, *, is_under_way: bool) -> Verdict:
     steps, samples, skipped = (
         report.counts.get(name, 0) for name in ("committed", "samples committed", "samples skipped")
     )
-    return Verdict(events, steps, samples, skipped, len(problems), problems[:_LISTED])
+    return Verdict(events, steps, samples, skipped, len(problems), problems[:_LISTED], report.notes)
 
 
 class AuditProcess:

@@ -59,6 +59,13 @@ def test_an_exclusion_is_listed_until_all_its_gpus_are_cleared():
     assert ledger.exclusions == []
 
 
+def test_the_same_gpus_have_one_line_although_each_ray_cluster_gives_their_node_another_id():
+    events = [entry(0, "a", "serving"), *crashes("a", [3600]), Event(0, 3600, "run_started", {})]
+    for time, outcome in ((3600, "serving"), (7200, "failed")):
+        events.append(Event(0, time, "place", {**entry(time, "a", outcome).fields, "places": [["a again", 0]]}))
+    assert Ledger(events).describe() == ["GPU 0 of a, under trainer cell 0: 2 failures in 2.0 h of service"]
+
+
 def test_failed_starts_are_listed_apart_from_deaths():
     ledger = Ledger([entry(time, "a", "failed") for time in range(6)])
     assert ledger.describe()[0].endswith("0 failures in 0.0 h of service, and 6 failed attempts to start or connect")

@@ -89,6 +89,7 @@ def test_samples_require_the_token(run: Path) -> None:
         for headers in ({}, {"authorization": "Bearer x"}):
             assert client.get("/samples/3", headers=headers).status_code == 401
             assert client.get("/summary/0", headers=headers).json()["samples"] is None
+            assert client.get("/launches", headers=headers).status_code == 401
         headers = {"authorization": "Bearer secret"}
         assert client.get("/samples/3", headers=headers).status_code == 200
         assert [rollout for rollout, _ in client.get("/summary/0", headers=headers).json()["samples"]] == [3, 2, 1, 0]

@@ -32,8 +32,8 @@ def summary(tmp_path):
         yield feed
 
 
-def read(summary, after=-1, rows=0):
-    return json.loads(summary.since(after + 1, rows, with_samples=True))
+def read(summary, after=-1, rows=0, revision=0):
+    return json.loads(summary.since(after + 1, rows, revision, has_token=True))
 
 
 @pytest.fixture(autouse=True)
@@ -47,6 +47,22 @@ def test_only_new_events_are_sent_and_samples_are_counted(log, summary):
     accept(log, 0)
     assert [(event["seq"], event["samples"]) for event in read(summary, 0)["events"]] == [(1, 2)]
     assert read(summary, 1)["events"] == []
+
+
+def test_each_viewer_gets_only_the_spans_that_have_changed_since_its_last_reply(tmp_path, summary):
+    with WrittenRun(tmp_path) as run:
+        run.start().rollouts(2)
+        run.save()
+        run.rollouts(3)
+        early, late = read(summary)["account"], read(summary)["account"]
+        count = len(early["spans"])
+        assert read(summary, revision=late["revision"])["account"]["spans_from"] == count
+        run.say("launch_ended", outcome="failed", cause="KeyError")
+    assert [read(summary, revision=reply["revision"])["account"]["spans_from"] for reply in (late, early)] == [
+        count - 4
+    ] * 2
+    with closing(Feed(tmp_path)) as restarted:
+        assert read(restarted, revision=late["revision"])["account"]["spans_from"] == 0
 
 
 def test_a_long_log_is_read_over_several_requests(log, summary, monkeypatch):

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from tests.browser.written_runs import WrittenRun
+from trainer_hooks.runs.launch_record import record_data, record_launch
 
 pytestmark = pytest.mark.e2e
 CAUSE = (
@@ -54,7 +55,7 @@ def test_the_start_and_the_warm_up_have_their_own_names_and_the_phases_their_sha
     assert browser.each("#cells b")[:3] == ["start", "warm-up", "0"]
     titles = browser.each("#cells tr:first-child i", "e.title.slice(e.title.indexOf(': ') + 2)")
     assert titles[:2] == ["start, 60 s", "warm-up, 2 min"]
-    assert browser.text("#before-rollouts") == "Before these rollouts: start 60 s, warm-up 2 min"
+    assert browser.text("#uncounted") == "Not counted here or for goodput: start 60 s, warm-up 2 min"
     browser.point("#cells tr:first-child .warm_up")
     assert browser.text("#pointed").endswith("warm-up, 2 min")
     events = browser.text("#events")
@@ -115,6 +116,9 @@ def test_on_a_phone_the_header_covers_nothing_that_a_failure_selects_and_numbers
     assert header["height"] > 80 and header["bottom"] <= row["top"] < row["bottom"] <= 901
     assert browser.text("#cells .chosen").startswith(f"server {cells - 1} ")
     assert cells > 2 or header["bottom"] <= browser.box("#window")["top"]
+    browser.run("document.querySelector('#cells .chosen').scrollIntoView(); new Promise(requestAnimationFrame)")
+    browser.run("showState('Out of date. '.repeat(20)); new Promise(requestAnimationFrame)")
+    assert header["bottom"] + 50 < browser.box("#top")["bottom"] <= browser.box("#cells .chosen")["top"]
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
@@ -122,10 +126,26 @@ def test_no_two_states_look_the_same(tmp_path, browser, view, theme):
     with WrittenRun(tmp_path) as run:
         run.start().rollout()
     view(theme=theme)
-    looks = browser.run("""[...new Set([...Object.keys({...BAR_NAMES, ...phaseNames()}), "other"])]
+    looks = browser.run("""showState("Out of date"), [...new Set([...Object.keys({...BAR_NAMES, ...phaseNames()}), "other"])]
         .filter(kind => kind != "slowdown").map(kind => getComputedStyle(id("legend").appendChild(make("i", kind))))
         .map(style => style.backgroundColor + style.backgroundImage)""")
     assert len(set(looks)) == len(looks) > 15 and "rgba(0, 0, 0, 0)none" not in looks
+
+
+def test_each_launch_shows_its_record_and_the_options_that_it_has_changed(run, browser, view):
+    view(width=400)
+    assert browser.text("#about-launches") == ""
+    record_launch(run.directory, ["Run: <b>new</b>"], {"--lr": "1e-06", "--seed": "1"}, "slime v0.4.0")
+    record_launch(run.directory, ["Run: resumed"], {"--lr": "2e-06", "--seed": "1"}, is_restart=True)
+    record_data({"prompts": 30, "content": "0a1b"})
+    browser.refresh()
+    browser.wait_for_text("#launches", "launch 1")
+    browser.run("document.querySelectorAll('#launches details').forEach(details => details.open = true)")
+    second, first = browser.each("#launches li")
+    assert re.match(r"automatic restart 2 · .* · 1 option changed\n", second) and "--lr: 1e-06 → 2e-06" in second
+    assert "content: 0a1b" in second and "--seed 1" in second
+    assert all(text in first for text in ("Run: <b>new</b>", "slime v0.4.0", "Command, in /", "2 resolved options"))
+    assert browser.run("document.documentElement.scrollWidth") == 400
 
 
 def test_each_process_has_one_name_and_figures_are_plain(tmp_path, browser, view):
@@ -203,5 +223,7 @@ def test_an_idle_refresh_is_one_small_request_to_the_pages_own_server(run, brows
     assert all(name.startswith(server.url) for name, _ in browser.run(loaded))
     browser.run("performance.clearResourceTimings()")
     browser.refresh()
-    assert all(re.search(r"/summary/\d+\?rows=47$", name) and size < 2000 for name, size in browser.run(loaded))
+    assert all(
+        re.search(r"/summary/\d+\?rows=47&revision=\d+$", name) and size < 2000 for name, size in browser.run(loaded)
+    )
     assert browser.run(loaded)

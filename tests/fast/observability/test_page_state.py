@@ -47,7 +47,7 @@ def test_the_page_of_a_finished_run_with_a_death(tmp_path, browser, view):
     assert pill(browser) == ("finished", "good") and browser.run("document.title") == f"finished · {tmp_path.name}"
     assert "48 samples in 12 steps" in browser.text("#audit") and "tiny · run demo" in browser.text("#top")
     facts = browser.text("#facts")
-    assert "rollouts trained 6" in facts and "goodput 84.1% deaths 1 redone steps 1" in facts
+    assert "rollouts trained 6" in facts and "goodput 85.9% deaths 1 redone steps 1" in facts
     assert "cells training" not in facts and "ready" not in facts and cell_states(browser) == {"ended"}
     assert (
         "trainer cell 1 ● ended updates server 1 1 restart server 0 ● ended weights 7 from trainer cell 0"

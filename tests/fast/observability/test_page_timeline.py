@@ -42,7 +42,11 @@ def test_the_pause_before_a_run_is_extended_takes_no_room_on_the_timeline(tmp_pa
             log.say("run_finished", rollouts=rollout + 1)
     view()
     assert "goodput 100.0%" in browser.text("#facts") and "time 20 s paused 52.0 h" in browser.text("#facts")
-    assert bars(browser, "#cells :is(.train, .pause)") == [("train", 0, 50), ("train", 50, 50), ("end pause", 50, 0)]
+    assert bars(browser, "[data-key^=trainer] .train, #cells .pause") == [
+        ("train", 0, 50),
+        ("train", 50, 50),
+        ("end pause", 50, 0),
+    ]
 
 
 def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(tmp_path, browser, view):
@@ -72,6 +76,7 @@ def write_rollouts(directory, calls, during=lambda rollout: ()):
     """
     with WrittenLog(directory) as log:
         log.say("run_started", **STARTED)
+        log.say("loaded", role="actor", rollout_id=None, identity=None, saves_as="a")
         for rollout in range(3):
             began = PAST + 10 * rollout
             step = dict(role="actor", rollout_id=rollout, step_index=0, quorum_id=1, attempt=0)
@@ -94,15 +99,17 @@ def test_each_second_of_a_colocated_step_belongs_to_one_phase(tmp_path, browser,
     calls += [("save", 8, 8.4), ("update", 8.5, 9.3), ("evaluate", 9.3, 10)]
     write_rollouts(tmp_path, calls)
     view()
-    assert browser.text("#shares-of") == "rollouts 1 to 2, 10 s each"
+    assert browser.text("#shares-of") == "rollouts 0 to 2, 10 s each"
     assert shares(browser) == dict(generate=40, evaluate=7, train=25, save=4, update=8, offload=15, other=1)
-    assert sorted(browser.each("[data-key=run] i", "e.className")) == sorted(3 * [phase for phase, _, _ in calls])
+    in_order = [kind for kind, _, _ in sorted(bars(browser, "[data-key=run] i"), key=lambda bar: bar[1])]
+    assert in_order == 3 * ["generate", "offload", "train", "offload", "save", "update", "evaluate"]
 
 
-def test_generation_beside_training_counts_for_both(tmp_path, browser, view):
+def test_training_beside_generation_has_its_own_row(tmp_path, browser, view):
     write_rollouts(tmp_path, [("generate", 0, 9), ("train", 1, 8), ("update", 9, 10)])
     view()
-    assert "phases overlap" in browser.text("#shares-of") and shares(browser) == dict(generate=90, train=70, update=10)
+    assert shares(browser) == {"generate": 20, "train generate": 70, "update": 10}
+    assert "training beside generation 70.0% 7 s 21 s" in browser.text("#shares")
 
 
 def test_a_call_that_takes_samples_from_a_queue_is_not_shown_as_generation(tmp_path, browser, view):
@@ -127,7 +134,7 @@ def test_the_wait_for_a_replacement_is_not_training(tmp_path, browser, view):
     }
     write_rollouts(tmp_path, [("generate", 0, 4), ("train", 4, 9), ("update", 9, 10)], lambda n: events.get(n, ()))
     view()
-    assert shares(browser) == dict(generate=40, train=40, update=10, wait=10)
+    assert shares(browser) == dict(generate=40, train=43.3, update=10, wait=6.7)
 
 
 def test_discarded_attempts_are_drawn_and_have_their_share(tmp_path, browser, view):
@@ -147,7 +154,7 @@ def test_discarded_attempts_are_drawn_and_have_their_share(tmp_path, browser, vi
     committed = ("train", 2)
     assert attempts(browser, "trainer cell 0") == [committed, ("discarded", 2), ("discarded", 1), committed, committed]
     assert attempts(browser, "trainer cell 1") == [("discarded", 1)]
-    assert shares(browser) == dict(train=75, discarded=17.5, wait=7.5)
+    assert shares(browser) == dict(train=83.3, discarded=11.7, wait=5)
     assert browser.text("#failures .cost") == "cost 5 s", "the step began 5 s before the attempt that was committed"
 
 
@@ -155,6 +162,7 @@ def test_a_restart_discards_the_open_attempt_and_the_steps_after_its_checkpoint(
     """Each rollout has two steps. The driver dies in rollout 2, and returns to the checkpoint of rollout 0."""
     with WrittenLog(tmp_path) as log:
         log.say("run_started", **STARTED)
+        log.say("generation_ended", rollout_id=0, evaluation=True, seconds=0.0, at=log.now, scores={"aime": 0.125})
         for rollout in range(3):
             first, second = (
                 dict(role="actor", rollout_id=rollout, step_index=i, quorum_id=1, attempt=0) for i in (0, 1)
@@ -176,7 +184,9 @@ def test_a_restart_discards_the_open_attempt_and_the_steps_after_its_checkpoint(
         *[("discarded", 1), ("discarded", 2)] * 2,
     ]
     values = dict(browser.each(".chart", "[e.querySelector('select').value, e.querySelector('.value').innerText]"))
-    assert values["eval/aime"] == "rollout 0: 0.25" and len(browser.each("circle.held-out")) == 1
+    assert values["eval/aime"] == "rollout 0: 0.25" and len(browser.each("circle.held-out")) == 2
+    assert browser.run("[...scores.get('eval/aime')]") == [[-0.5, 0.125], [0, 0.25]]
+    assert "held-out reward on aime 0.25 rollout 0" in browser.text("#facts")
     assert "2 rollouts rolled back" in browser.text("#failures")
 
 

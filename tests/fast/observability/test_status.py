@@ -76,7 +76,7 @@ def test_the_command_compares_the_runs_that_have_records_and_names_each_bad_dire
         write(run, dict(outcome="stopped", cause="SIGTERM at /data/\udcff", saved=3))
         record_launch(run, [], {"--lr": "9", "--seed": run.name})
         record_launch(run, [], {"--lr": rate, "--seed": "1", f"--only-in-{run.name}": "1"})
-        record_data(run, {"content": f"digest-{run.name}"})
+        record_data({"content": f"digest-{run.name}"})
     with WrittenRun(stored) as run:
         run.start().rollouts(2)
         run.finish()

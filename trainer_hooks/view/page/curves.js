@@ -10,7 +10,7 @@ const TITLES = {
   "rollout/truncated": "truncated fraction", "tokens_per_step": "tokens per step with drafts", "samples": "samples",
   "eval/reward": "held-out reward",
 };
-const CHARTS = 9, PLOT_HEIGHT = 120, SMOOTHED_ABOVE = 100;
+const CHARTS = 9, HEADLINE_DATASETS = 2, PLOT_HEIGHT = 120, SMOOTHED_ABOVE = 100;
 const charts = [];  // {box, initial, metric, series, x, y, rolloutAt}
 let pointedRollout = null;
 
@@ -89,7 +89,7 @@ function showCurves() {
     ? `The curves lack ${plural(count, "damaged line")} of metrics.jsonl: ${first.join(", ")}${count > first.length ? ", …" : "."}` : "");
   const rows = rolloutRows(), known = [...new Set([...metricsIn(rows), ...metricsIn(evaluationRows()), ...scores.keys()])];
   const order = Object.keys(TITLES);
-  order.splice(1, 0, ...[...scores.keys()].slice(0, 2));
+  order.splice(1, 0, ...[...scores.keys()].slice(0, HEADLINE_DATASETS));
   id("about-curves").hidden = !known.length && id("broken-rows").hidden;
   id("failure-key").hidden = !allFailures().length;
   const due = order.filter(name => known.includes(name) && name != "eval/reward");  // The reward's chart has that one.
@@ -115,6 +115,8 @@ function showChart(chart, rows, width) {
   const y = value => +(8 + (high - value) / (high - low) * (PLOT_HEIGHT - 16)).toFixed(1);
   const rolloutAt = pixel => begin + (pixel - left) / (width - left - 6) * (end - begin);
   const isShown = rollout => rollout >= Math.max(0, begin) && rollout <= end;
+  // A replayed rollout has generated nothing, so it leaves a gap in the speed.
+  const isJoined = (points, i) => i > 0 && i < points.length && (metric != "tokens_per_s" || points[i][0] - points[i - 1][0] == 1);
   Object.assign(chart, {series, digits, x, y, rolloutAt});
   chart.box.querySelector("svg").setAttribute("aria-label", `${TITLES[metric] ?? metric} by rollout`);
   update(chart.box.querySelector("svg"), [
@@ -124,8 +126,9 @@ function showChart(chart, rows, width) {
     ...[...new Set(allFailures().map(({rollout}) => rollout))].filter(isShown).map(rollout =>
       draw("line", {class: "failure", x1: x(rollout), x2: x(rollout), y1: PLOT_HEIGHT - 8, y2: PLOT_HEIGHT})),
     ...series.filter(({points}) => points.length).flatMap(({kind, points}) => [
-      draw("path", {class: kind, d: `M${points.map(([a, b]) => `${x(a)},${y(b)}`).join("L")}`}),
-      ...points.length < (kind == "held-out" ? 40 : 2) ? points.map(([a, b]) => draw("circle", {class: kind, cx: x(a), cy: y(b), r: 2.5})) : []]),
+      draw("path", {class: kind, d: points.map(([a, b], i) => `${isJoined(points, i) ? "L" : "M"}${x(a)},${y(b)}`).join("")}),
+      ...points.filter((_, i) => kind == "held-out" && points.length < 40 || !isJoined(points, i) && !isJoined(points, i + 1))
+        .map(([a, b]) => draw("circle", {class: kind, cx: x(a), cy: y(b), r: 2.5}))]),
     draw("g", {class: "pointer", "data-key": "pointer"})]);
   showValues(chart);
 }

@@ -19,7 +19,7 @@ const ENDINGS = {stopped: "was stopped", failed: "failed", restarting: "restarts
 
 // The text and the severity of each kind of event. A kind without a text appears only on the timeline.
 const tell = {
-  run_started: e => [`run ${e.run} ${e.resumed ? "resumed" : "started"}`],
+  run_started: e => [`run ${e.run} ${e.resumed ? "resumed" : "started"}`, e.followsFailure && "good"],
   launch_ended: e => [`run ${ENDINGS[e.outcome]}: ${why(e)}`, e.outcome == "failed" ? "bad" : "warn"],
   run_finished: e => [`run finished after ${plural(e.rollouts, "rollout")}`],
   loaded: e => [`${e.role} loaded ${e.rollout_id == null ? "its initial weights" : `the checkpoint of rollout ${e.rollout_id}`}`],
@@ -29,11 +29,12 @@ const tell = {
     + (e.rollout_id < 0 ? "" : ` with ${plural(e.samples, "sample")}`) + (e.skipped ? `, and ${e.skipped} omitted` : "")],
   decision: e => [`${step(e)} is retried: ${e.cause ?? objection(e)}`, "warn"],
   refit: e => e.ok
-    ? [`weights ${e.version} reached server ${e.rollout_cell}` + (e.seconds ? ` in ${seconds(e.seconds)}` : "")]
+    ? [(e.isReturn ? `server ${e.rollout_cell} is back: weights ${e.version} reached it` : `weights ${e.version} reached server ${e.rollout_cell}`)
+      + (e.seconds ? ` in ${seconds(e.seconds)}` : ""), e.isReturn && "good"]
     : [`weights ${e.version} did not reach server ${e.rollout_cell}: ${why(e)}`, "warn"],
   cell_dead: e => [`${who(e)} died: ${why(e)}`, "bad"],
   manager_dead: e => [`rollout manager was killed: ${why(e)}`, "bad"],
-  cell_restarted: e => [`${who(e)}: a replacement starts`],
+  cell_restarted: e => e.isReturn ? [`${who(e)} is back`, "good"] : [`${who(e)}: a replacement starts`],
   cell_given_up: e => [`${who(e)} is given up` + (e.cause ? `: ${why(e)}` : ""), "bad"],
   cell_suspended: e => [`${who(e)} was suspended by an operator`, "warn"],
   cell_resumed: e => [`${who(e)} is tried again`, "good"],
@@ -55,7 +56,7 @@ const tell = {
 
 // Consecutive events of one group share a line. Return the group's name and its text for a count, or nothing.
 function groupOf(e) {
-  if (e.kind == "refit" && e.ok) return [`weights ${e.version}`, count => `weights ${e.version} reached ${count} servers`];
+  if (e.kind == "refit" && e.ok && !e.isReturn) return [`weights ${e.version}`, count => `weights ${e.version} reached ${count} servers`];
   if (e.kind == "committed" && e.rollout_id < 0) return ["warm-up", count => `warm-up: ${count} steps committed`];
   if (e.kind == "heal" && e.source == null)
     return [trains(e), count => `${count} ${trains(e)} cells started from the initial weights or a checkpoint`];
@@ -65,7 +66,12 @@ function groupOf(e) {
 const lines = [], PAGE_OF_LINES = 200;
 let wantedLines = PAGE_OF_LINES;
 
+// No event reports a killed driver. Its line stands before the start of the next launch.
+const killedLine = (seq, time) => ({e: {seq: seq - 0.5, time}, count: 1, words: ["run was killed, and has logged no end", "bad"]});
+const isChosen = ({seq}) => seq == chosenFailure?.e.seq - (chosenFailure?.e.kind == "run_started" ? 0.5 : 0);
+
 function addLine(e) {
+  if (e.followsKill) lines.push(killedLine(e.seq, failures.at(-1).time));
   if (tell[e.kind] === null) return;
   const [group] = groupOf(e), before = lines.at(-1);
   if (group && before?.group == group) before.count++; else lines.push({e, group, count: 1});
@@ -75,8 +81,8 @@ const wording = line => line.count > 1 ? [groupOf(line.e)[1](line.count)]
   : line.words ??= tell[line.e.kind]?.(line.e) ?? [line.e.kind.replaceAll("_", " ")];
 
 function showEvents() {
-  const list = id("events"), all = id("trouble").checked ? lines.filter(line => wording(line)[1]) : lines;
-  const chosen = all.findIndex(line => line.e == chosenFailure?.e);
+  const list = id("events"), known = isKilled() ? [...lines, killedLine(feed.count, feed.state.since)] : lines;
+  const all = id("trouble").checked ? known.filter(line => wording(line)[1]) : known, chosen = all.findIndex(line => isChosen(line.e));
   const end = chosen < 0 ? all.length : chosen + PAGE_OF_LINES / 2;
   let begin = Math.max(0, Math.min(end, all.length) - wantedLines);
   if (list.scrollTop > 0 && chosen < 0)  // New lines must not push out those that are being read.
@@ -84,7 +90,7 @@ function showEvents() {
   list.oldest = all[begin]?.e.seq;
   id("about-events").hidden = !lines.length;
   const rows = all.slice(begin, end).reverse().map(line => [line.e, wording(line)]).map(([{seq, time}, [text, mood]]) =>
-    make("li", {"data-key": seq, class: seq == chosenFailure?.e.seq ? "chosen" : ""}, make("time", {}, clock(time)), make("span", mood, text)));
+    make("li", {"data-key": seq, class: isChosen({seq}) ? "chosen" : ""}, make("time", {}, clock(time)), make("span", mood, text)));
   if (end < all.length) rows.unshift(make("li", "quiet", "Later events are hidden while a failure is chosen."));
   if (begin) rows.push(make("li", {"data-key": "earlier"}, make("button", "link", `show earlier events (${number(begin)})`)));
   updateList(list, all.length ? rows : [make("li", "quiet", "none")]);

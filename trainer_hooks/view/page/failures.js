@@ -14,20 +14,19 @@ const describeFailure = {
   cell_suspended: asTold(who), straggler: asTold(who), decision: asTold(() => "step"), refit: asTold(() => "weight update"),
   restored: asTold(() => "rollback"),
 };
-const sum = numbers => numbers.reduce((a, b) => a + b, 0);
 
 // Return all that has cost time, in order. A killed launch has the `seq` that the start of the next one will have.
 function allFailures() {
   const costly = new Set(feed.account.costs.filter(([, parts]) => Object.keys(parts).length).map(([seq]) => seq));
   const killed = {e: {kind: "run_started", seq: feed.count}, time: feed.state?.since, rollout: run.present ?? 0};
-  return [...failures, ...incidents.filter(({e}) => costly.has(e.seq)), ...!feed.problem && feed.state?.is_alive === false ? [killed] : []]
+  return [...failures, ...incidents.filter(({e}) => costly.has(e.seq)), ...isKilled() ? [killed] : []]
     .sort((a, b) => a.e.seq - b.e.seq);
 }
 
 // The cost of a failure is known once the run has trained again. One that ended its launch passes its cost to that end.
 function describeCost(failure, parts) {
   if (parts) return `cost ${seconds(sum(Object.values(parts)))}` + (failure.back || !isUnderWay() || !failures.includes(failure) ? "" : " so far");
-  if (!run.interruptions.includes(failure)) return run.pauses.some(({from}) => from >= failure.time) ? "cost counted with the restart" : "";
+  if (!run.interruptions.includes(failure)) return account.pauses.some(({from}) => from >= failure.time) ? "cost counted with the restart" : "";
   return isUnderWay() ? "cost not known yet" : "";
 }
 const describeParts = parts => Object.entries(parts).map(([part, s]) => `${feed.account.parts[part]} ${seconds(s)}`).join(", ");

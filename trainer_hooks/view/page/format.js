@@ -2,6 +2,7 @@
 "use strict";
 
 const NONE = "–";
+const sum = numbers => numbers.reduce((a, b) => a + b, 0);
 const plural = (count, what) => `${count.toLocaleString("en")} ${what}${count == 1 ? "" : "s"}`;
 const percent = share => `${(100 * share).toFixed(1)}%`;
 const seconds = s => s && Math.abs(s) < 0.01 ? "< 0.01 s" : s < 119.5 ? `${s < 10 ? +s.toPrecision(2) : Math.round(s)} s`

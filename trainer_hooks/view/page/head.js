@@ -43,11 +43,12 @@ function showAudit() {
     return showVerdict("audit", "quiet", ["Auditing …", "The verdict appears once the whole log has been checked."]);
   const counts = `${plural(audit.samples, "sample")} in ${plural(audit.steps, "step")}`
     + (audit.skipped ? `, of which ${number(audit.skipped)} samples were omitted` : "");
+  const notes = audit.notes.map(note => `${note[0].toUpperCase()}${note.slice(1)}.`);
   if (!audit.problems) return showVerdict("audit", "good", [stateName() == "finished" ? "The audit is clean" : "The audit is clean so far",
-    `It has checked ${counts}, and none was trained twice or lost.`]);
+    `It has checked ${counts}, and none was trained twice or passed over.`, ...notes]);
   showVerdict("audit", "bad", [`The audit has found ${plural(audit.problems, "problem")}`,
     make("ul", {}, audit.first_problems.map(problem => make("li", {}, problem))),
-    `It has checked ${counts}. The command "megatron-rollout audit" lists all problems.`]);
+    `It has checked ${counts}. The command "megatron-rollout audit" lists all problems.`, ...notes]);
 }
 
 function describeSaving(row) {
@@ -55,8 +56,11 @@ function describeSaving(row) {
   return seconds(row["lean/saved_time"]) + (ratio == null ? "" : `, ${(1 + ratio).toFixed(2)} times as fast`);
 }
 
-// Return a metric's value in a row, with its rollout. An evaluation of the built-in trainer precedes its rollout.
-const dated = (row, name, shift = 0) => row && make("span", {}, number(row[name]), " ", make("small", "quiet", placeOf(row.rollout_id + shift)));
+// Return the last value of a curve, with its rollout.
+const dated = points => points.length ? make("span", {}, number(points.at(-1)[1]), " ", make("small", "quiet", placeOf(points.at(-1)[0]))) : null;
+const heldOutRewards = () => scores.size ? [...scores.keys()].slice(0, HEADLINE_DATASETS)
+  .map(name => [`held-out reward on ${name.slice("eval/".length)}`, dated(seriesOf(name)[0].points)])
+  : [["held-out reward", dated(pointsOf(evaluationRows(), "eval/reward", -0.5))]];
 
 function showFacts() {
   const rows = rolloutRows(), latest = name => rows.findLast(row => Number.isFinite(row[name]));
@@ -70,20 +74,20 @@ function showFacts() {
   const saving = latest("lean/saved_time");
   const facts = {
     "rollouts trained": feed.state?.rollouts,
-    "reward": dated(latest("rollout/reward"), "rollout/reward"),
-    "held-out reward": dated(evaluationRows().at(-1), "eval/reward", -0.5),
+    "reward": dated(pointsOf(rows, "rollout/reward")),
+    ...Object.fromEntries(heldOutRewards()),
     [run.inFramework ? "kept tokens/s" : "tokens/s"]: speed ? Math.round(speed) : null,
     "tokens per step with drafts": run.tokensPerStep,
     "saved by lean steps": saving && describeSaving(saving),
     ...feed.state && {
-      "goodput": run.ends.length ? percent(feed.account.goodput) : null,
+      "goodput": feed.account.elapsed_s ? percent(feed.account.goodput) : null,
       "deaths": deaths && failures.length ? make("button", {class: "link", title: "Show the latest failure"}, number(deaths)) : deaths,
       "redone steps": feed.health["perf/redone_steps"],
       "trainer cells ready": ready("trainer"), "critics ready": ready("critic"), "servers ready": ready("rollout"),
       "cells training": isLive ? run.members : null,
       "weight version": run.version,
       "time": seconds(elapsed(present())),
-      "paused": run.pauses.length ? seconds(run.last - run.since - elapsed(run.last)) : null,
+      "paused": account.pauses.length ? seconds(sum(account.pauses.map(({from, to}) => to - from))) : null,
     },
   };
   update(id("facts"), Object.entries(facts).filter(([, value]) => value != null).map(([name, value]) =>
@@ -100,9 +104,12 @@ function showState(outage) {
   else if (name == "finished" && (isAuditBehind() || feed.audit.error)) mood = "quiet";
   if (outage) [name, mood] = [feed.now ? `last seen: ${name}` : "no data", "quiet"];
   document.body.classList.toggle("stale", Boolean(outage));
+  const covered = () => id("top").getBoundingClientRect().bottom - document.querySelector("main").getBoundingClientRect().top;
+  const before = covered();
   say("stale", outage);
   say("state", name);
   id("state").className = `pill ${mood}`;
+  if (covered() - before >= 1) scrollBy(0, before - covered());  // The browser would let a taller header cover what was in view.
   document.title = `${outage ? "out of date" : name} · ${feed.directory || "Run"}`;
   const dot = `<circle cx="8" cy="8" r="7" fill="${getComputedStyle(id("state")).color}"/>`;
   const icon = `data:image/svg+xml,${encodeURIComponent(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16">${dot}</svg>`)}`;

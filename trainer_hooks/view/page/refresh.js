@@ -42,7 +42,7 @@ function outage() {
 
 async function readFeed() {
   for (;;) {  // The server takes several requests to read a long log.
-    const reply = JSON.parse(await request(`summary/${feed.count ?? 0}?rows=${feed.row_count ?? 0}`));
+    const reply = JSON.parse(await request(`summary/${feed.count ?? 0}?rows=${feed.row_count ?? 0}&revision=${feed.account?.revision ?? 0}`));
     if (reply.progress == 1) return reply;
     if (!answeredAt) say("state", `reading the event log: ${Math.floor(100 * reply.progress)}%`);
   }
@@ -58,10 +58,11 @@ async function refresh() {
     [feed, answeredAt, lastError] = [reply, Date.now(), null];
     const facts = ({count, row_count, broken_rows, problem, state}) => JSON.stringify([count, row_count, broken_rows, problem, state?.name, state?.is_alive]);
     const hasChanged = facts(feed) != facts(before);
-    show(() => takeEvents(feed.events), () => takeRows(feed.rows), showHead);
+    show(takeAccount, () => takeEvents(feed.events), () => takeRows(feed.rows), showHead);
     if (hasChanged) show(showFailures, showCurves, showEvents);
     if (hasChanged || isUnderWay()) show(showTimeline);
     refreshSamples();
+    refreshLaunches();
   }
   nextRefresh = setTimeout(refresh, reply && isAuditBehind() && !isUnderWay() ? timing.pause / 5 : timing.pause);
   showState(outage());

@@ -4,10 +4,7 @@
 // The latest reply of the server, as `Feed.since` in feed.py describes it.
 let feed = {};
 const run = {
-  launches: [],  // {from, isRestart, working, warmUp}: the start lasts until `working`, and `warmUp` is the warm-up's end.
-  pauses: [],  // {from, to}: the times between two launches
   ends: [],  // {rollout, time, isUndone}: the last commit of each rollout
-  phases: [],  // {kind, from, to}
   generations: [],  // Those of slime and Miles, which are logged once for all servers. While one goes on, its `to` is Infinity.
   stepping: new Map(),  // The open attempt of each role
   attempts: [],  // The committed attempts, which a rollback may still discard
@@ -16,15 +13,16 @@ const run = {
 const cells = new Map();
 // {e, time, rollout, back}: `back` is the time of the recovery. An incident is listed as a failure only if it has cost time.
 const failures = [], incidents = [];
-// The values of each rollout that the events give, and each evaluation dataset's mean reward by rollout.
+// The values of each rollout that the events give, and each evaluation dataset's mean reward by the rollout that it follows.
 const logged = new Map(), scores = new Map();
 
 // The state of a log that cannot be read to its end is unknown.
 const stateName = () => feed.problem ? "unknown" : feed.state?.name;
 const isUnderWay = () => ["starting", "running"].includes(stateName());
-const present = () => isUnderWay() ? Math.max(run.last, feed.now) : run.last;
+const isKilled = () => !feed.problem && feed.state?.is_alive === false;
+const present = () => Math.max(run.last, account.end, isUnderWay() ? feed.now : 0);
 // Return the seconds that the run had been going at a time, without the pauses between its launches.
-const elapsed = time => run.pauses.reduce((sum, {from, to}) => sum - Math.max(0, Math.min(time, to) - from), time - run.since);
+const elapsed = time => account.pauses.reduce((sum, {from, to}) => sum - Math.max(0, Math.min(time, to) - from), time - run.since);
 
 const nameOf = (side, index) => side == "rollout" ? `server ${index}` : `${side} cell ${index}`;
 function cell(side, index) {
@@ -58,26 +56,10 @@ const unfinished = () => run.generations.filter(({to}) => to == Infinity);
 const generation = (e, from, to) => ({kind: e.evaluation ? "evaluate" : "generate", from, to, e});
 const rolloutPhase = () => run.inBackground ? "rollout" : "generate";
 
-// The launch has worked from this time on, so its start is over.
-function works(time) {
-  const launch = run.launches.at(-1);
-  if (launch) launch.working = Math.max(launch.from, Math.min(launch.working ?? Infinity, time));
-}
 function endLaunch(time) {
   for (const work of unfinished()) work.to = time;
   for (const role of run.stepping.keys()) endAttempt(role, time, true);
   for (const one of cells.values()) becomes(one, "ended", {time});
-  works(time);
-}
-// Return the start and the warm-up of each launch, as phases.
-const openings = () => run.launches.flatMap(({from, isRestart, working = present(), warmUp}) =>
-  [{kind: isRestart ? "restart" : "start", from, to: working}, ...warmUp ? [{kind: "warm_up", from: working, to: warmUp}] : []]);
-
-// The event may be logged later than the phase has ended, and its node's clock may be ahead.
-function addPhase(kind, e) {
-  const to = Math.min(e.at, e.time), phase = {kind, from: to - e.seconds, to};
-  run.phases.push(phase);
-  return phase;
 }
 
 // An attempt at a step has a bar for each of its cells. A bar's `to` is Infinity until its cell finishes or dies, or the attempt ends.
@@ -97,11 +79,11 @@ const see = {
   run_started(e) {
     if (run.last) {
       endLaunch(run.last);
-      run.pauses.push({from: run.last, to: e.time});
-      if (!run.hasEnded) fail(e, run.last);  // The launch before it was killed.
+      e.followsKill = !run.hasEnded;
+      if (e.followsKill) fail(e, run.last);
     }
     for (const failure of failures) if (failure.e.kind != "cell_dead") failure.back ??= e.time;
-    run.launches.push({from: e.time, isRestart: run.interruptions.length > 0});
+    e.followsFailure = run.interruptions.length > 0;
     Object.assign(run, {name: e.run, model: e.model ?? run.model, since: run.since ?? e.time, hasEnded: false, refitted: e.time,
       inFramework: e.generates === false, members: null});
     for (let i = 0; i < e.trainer_cells; i++) becomes(cell("trainer", i), "starting", e);
@@ -123,31 +105,20 @@ const see = {
       if (["starting", "ended", undefined].includes(one.states.at(-1)?.state)) becomes(one, "ready", e);
     }
     run.generations.push(generation(e, e.time, Infinity));
-    works(e.time);
   },
   generation_ended(e) {
     const begun = unfinished().find(work => work.e.rollout_id == e.rollout_id && work.e.evaluation == e.evaluation);
     const to = begun ? e.time : Math.min(e.at, e.time), work = generation(e, begun?.from ?? to - e.seconds, to);
     if (begun) Object.assign(begun, work); else run.generations.push(work);
-    works(work.from);
     if (!e.evaluation) run.inBackground = e.in_background;
-    addPhase(e.evaluation ? work.kind : rolloutPhase(), e);
     for (const [dataset, score] of Object.entries(e.scores ?? {}))
-      scores.set(`eval/${dataset}`, (scores.get(`eval/${dataset}`) ?? new Map()).set(e.rollout_id, score));
+      scores.set(`eval/${dataset}`, (scores.get(`eval/${dataset}`) ?? new Map()).set(e.rollouts_before ? e.rollouts_before - 1 : e.rollout_id - 0.5, score));
     if (e.evaluation) return;
     // A call that takes its samples from a queue says nothing about the servers' speed.
     run.tokensPerSecond = e.in_background ? null : e.tokens / e.seconds;
     Object.assign(loggedRow(e), e.in_background ? {"seconds/rollout_function": e.seconds}
       : {"seconds/generate": e.seconds, kept_tokens_per_s: run.tokensPerSecond});
     loggedRow(e).tokens_per_step = run.tokensPerStep = e.tokens_per_step;
-  },
-  phase(e) {
-    if (e.phase == "warm_up") return void (run.launches.at(-1).warmUp = e.time);
-    const phase = addPhase(e.phase == "generate" ? rolloutPhase() : e.phase, e);
-    if (e.phase == "train") run.trained = e.time;
-    if (e.phase == "offload") return;  // The ranks also offload while they start.
-    works(phase.from);
-    run.timed ??= phase.from;
   },
   accepted(e) {
     run.rollout = run.present = e.rollout_id;
@@ -161,7 +132,6 @@ const see = {
     const bars = new Map(e.cells.map(index => [index, {kind, from: e.time, to: Infinity, e}]));
     for (const [index, bar] of bars) cell(trains(e), index).bars.push(bar);
     run.stepping.set(e.role, {e, bars});
-    works(e.time);
   },
   decision(e) { endAttempt(e.role, e.time, true); noteIncident(e); },  // The server sends only the decisions to discard.
   trained(e) {
@@ -172,9 +142,8 @@ const see = {
   },
   committed(e) {
     if ((run.stepping.get(e.role)?.e.step_index ?? 0) <= e.step_index) endAttempt(e.role, e.time, false);
-    works(e.time);
     run.interruptions = [];
-    if (e.rollout_id < 0) return void (run.launches.at(-1).warmUp = e.time);
+    if (e.rollout_id < 0) return;
     if (run.ends.at(-1)?.rollout == e.rollout_id && !run.ends.at(-1).isUndone) run.ends.pop();
     run.ends.push({rollout: e.rollout_id, time: e.time});
     if (e.role == "critic") return;
@@ -184,9 +153,9 @@ const see = {
   refit(e) {
     const from = e.time - (e.seconds ?? 0), to = cell("rollout", e.rollout_cell), by = cell("trainer", e.trainer_cell);
     for (const one of [to, by]) one.bars.push({kind: e.ok ? "update" : "failed", from, to: e.time, e});
-    works(from);
     if (!e.ok) return void noteIncident(e);
     Object.assign(to, {version: e.version, pair: by.name});
+    e.isReturn = to.outages.length > 0;
     becomes(to, "ready", e);
     Object.assign(run, {refitted: e.time, version: e.version, present: (run.rollout ?? -1) + 1});
   },
@@ -203,13 +172,15 @@ const see = {
   manager_dead: fail,
   cell_restarted(e) {
     whose(e).restarts++;
-    becomes(whose(e), run.inFramework && e.side == "rollout" ? "ready" : "starting", e);
+    e.isReturn = run.inFramework && e.side == "rollout";
+    becomes(whose(e), e.isReturn ? "ready" : "starting", e);
   },
   restored(e) {
     const kept = Math.max(-1, ...Object.values(e.steps).map(step => step?.[0] ?? -1));
     for (const end of run.ends) end.isUndone ||= end.rollout > kept;
     noteIncident(e);
-    for (const map of [logged, ...scores.values()]) for (const rollout of e.lost_rollouts) map.delete(rollout);
+    for (const rollout of e.lost_rollouts) logged.delete(rollout);
+    for (const points of scores.values()) for (const rollout of points.keys()) if (rollout > kept + 0.5) points.delete(rollout);
     for (const role of run.stepping.keys()) endAttempt(role, run.last, true);
     for (const attempt of run.attempts.splice(0)) {
       const [rollout, index] = e.steps[attempt.e.role] ?? [-1, Infinity];
@@ -224,15 +195,12 @@ const see = {
   cell_resumed(e) { becomes(whose(e), "starting", e); },
 };
 
-// Return the times that failures have cost, as phases with their `seconds`. Only a slowdown is shorter than its span.
-const losses = () => feed.account.periods.map(([kind, from, to, seconds]) => ({kind, from, to, seconds}));
-
 function takeEvents(events) {
   for (const e of events) {
     see[e.kind]?.(e);
     run.last = e.time;
     addLine(e);
   }
-  for (const spans of [run.phases, run.attempts, ...[...cells.values()].map(one => one.bars)])
+  for (const spans of [run.attempts, ...[...cells.values()].map(one => one.bars)])
     while (spans[0]?.to < feed.timeline_from) spans.shift();
 }

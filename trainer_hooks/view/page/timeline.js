@@ -21,13 +21,13 @@ const describeWork = {
 
 // Return the times that the reader has chosen. A failure is shown from one whole rollout before it until one after its end.
 function chosenTimes() {
-  const firstWork = run.launches[0].warmUp ?? run.launches[0].working ?? run.since, rollouts = +id("window").value;
+  const rollouts = +id("window").value;
   if (chosenFailure) {
     const {time, back = time} = chosenFailure;
-    return [run.ends.filter(end => end.time <= time).at(-2)?.time ?? Math.min(firstWork, time),
+    return [run.ends.filter(end => end.time <= time).at(-2)?.time ?? Math.min(firstWork(), time),
       run.ends.filter(end => end.time >= back)[1]?.time ?? present()];
   }
-  return [rollouts && run.ends.length ? run.ends.at(-rollouts - 1)?.time ?? firstWork : run.since, present()];
+  return [rollouts && run.ends.length ? run.ends.at(-rollouts - 1)?.time ?? firstWork() : run.since, present()];
 }
 
 // Return the functions that place bars between two times.
@@ -68,19 +68,23 @@ function cellBars(one, generations, {bar, visible}, generationSeconds) {
       bar(kind, from, to, `${clock(to)}: ${describeWork[kind]?.(e) ?? tell[e.kind](e)[0]}, ${seconds(to - from)}`))];
 }
 
-function phaseBars({bar, visible}) {
-  const goingOn = unfinished().map(work => work.e.evaluation ? work : {...work, kind: rolloutPhase()}), names = phaseNames();
-  const order = Object.keys(names), stalls = losses().filter(({kind}) => kind in BAR_NAMES);
-  return visible([...openings(), ...goingOn, ...run.phases, ...stalls]).filter(({from, to}) => to > from)
+// Return the kinds of the bars that show an interval of the account. What it has lost lies on top of its phases.
+const barKinds = ({phases, loss}) => loss == "restart" ? [loss] : [...phases, loss].filter(kind => kind in BAR_NAMES);
+
+function phaseBars({begin, end, bar, visible}) {
+  // The account ends with the last event, so a generation that is under way continues its last bar.
+  const goingOn = unfinished().map(({e}) => ({phases: [e.evaluation ? "evaluate" : rolloutPhase()], from: account.end, to: present()}));
+  const order = Object.keys(phaseNames());
+  return visible(stretches(begin, end, barKinds, goingOn)).filter(({from, to}) => to > from)
     .sort((a, b) => order.indexOf(a.kind) - order.indexOf(b.kind))
-    .map(({kind, from, to}) => bar(kind, from, to, `${clock(to)}: ${PHASE_NAMES[kind] ?? BAR_NAMES[kind] ?? kind}, ${seconds(to - from)}`));
+    .map(({kind, from, to}) => bar(kind, from, to, `${clock(to)}: ${PHASE_NAMES[kind] ?? BAR_NAMES[kind]}, ${seconds(to - from)}`));
 }
 
 // Return the axis, on which the start, the warm-up and as many rollouts as fit into `width` pixels have their names.
 function axisMarks({begin, end, at, bar}, width) {
-  const marks = run.pauses.filter(({from, to}) => to > begin && from < end)
+  const marks = account.pauses.filter(({from, to}) => to > begin && from < end)
     .map(({from, to}) => bar("end pause", from, to, `paused for ${seconds(to - from)}`));
-  const parts = [...openings().map(({kind, to}) => ({name: BAR_NAMES[kind], time: to})),
+  const parts = [...stretches(begin, end, barKinds).filter(({kind}) => ["start", "restart", "warm_up"].includes(kind)).map(({kind, to}) => ({name: BAR_NAMES[kind], time: to})),
     ...run.ends.map(({rollout, time, isUndone}) => ({name: String(rollout), time, isUndone}))].sort((a, b) => a.time - b.time);
   let free = 0, before = 0;
   for (const {name, time, isUndone} of parts) {
@@ -107,12 +111,12 @@ function cellRow(one, list, bars) {
 }
 
 function showTimeline() {
-  id("about-cells").hidden = !run.launches.length;
-  if (!run.launches.length) return;
+  id("about-cells").hidden = !run.since;
+  if (!run.since) return;
   const [begin, end] = chosenTimes(), scale = scaleOf(begin, Math.max(end, begin + 1));
   const list = [...cells.values()].sort((a, b) => SIDES.indexOf(a.side) - SIDES.indexOf(b.side) || a.index - b.index);
   let generations = scale.visible(run.generations);
-  if (run.inBackground) generations = [{kind: "background", from: run.launches[0].working, to: present(), e: {}},
+  if (run.inBackground) generations = [{kind: "background", from: firstWork(), to: present(), e: {}},
     ...generations.filter(({e}) => e.evaluation)];
   const generationSeconds = new Map(metrics.map(row => [row.rollout_id, row["seconds/generate"]]));
   const rows = [laneRow("run", [["run"]], phaseBars(scale)),
@@ -124,7 +128,7 @@ function showTimeline() {
   update(axis, axisMarks(scale, axis.clientWidth));
   update(id("legend"), Object.entries(BAR_NAMES).filter(([kind]) => scale.kinds.has(kind)).map(([kind, name]) => swatch(kind, name)));
   say("cut", feed.timeline_from > begin
-    ? `For the time before the last ${seconds(elapsed(run.last) - elapsed(feed.timeline_from))}, only starts and outages are complete.` : "");
+    ? `For the time before the last ${seconds(elapsed(run.last) - elapsed(feed.timeline_from))}, the cells' rows have only their starts and outages.` : "");
   showShares(begin, end);
 }
 id("window").onchange = () => { chosenFailure = null; id("events").scrollTop = 0; show(showFailures, showTimeline, showEvents); };
