@@ -190,7 +190,9 @@ def _findings(run: Path) -> Iterator[tuple[str, str]]:
     )
     verdict = verdict_of(auditor, counts.total(), is_under_way=state.is_under_way)
     problems = f"**problems: {verdict.problems}**; `megatron-rollout audit` lists them"
-    yield "Audit", "; ".join([problems if verdict.problems else "clean", *verdict.notes])
+    yield "Audit", problems if verdict.problems else "clean"
+    for note in verdict.notes:
+        yield "Note of the audit", note
     yield "Samples", f"{verdict.samples}, of which {verdict.skipped} were omitted"
     if metrics.broken_lines:
         yield "Metrics", f"**damaged lines: {len(metrics.broken_lines)}**; the figures below lack them"
