@@ -34,6 +34,7 @@ from trainer_hooks.events.ledger import Gpu, Ledger
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.run_base import RunBase
+from trainer_hooks.runs.live_runs import worker_variables
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import processes, rollout_ranks
 from trainer_hooks.trainer.profiling import Profile
@@ -64,7 +65,8 @@ def _place_cells(
         slots = [Slot(rank.placement_group, rank.placement_group_bundle_index) for cell in placements for rank in cell]
         hardware[role] = SlotTable(slots, cells[role].ranks, faulty, block_size=1)
     declared = dict(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
-    environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
+    variables = {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
+    environment = {"env_vars": variables | worker_variables(args.output_dir)}
 
     def make_actors(role: str, cell: int) -> list[Any]:
         if role == "rollout" and args.rollout_backend == "sglang":
