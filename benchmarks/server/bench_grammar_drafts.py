@@ -19,16 +19,16 @@ from transformers import AutoTokenizer
 
 from benchmarks import RESULTS
 from benchmarks.result_file import Results
+from benchmarks.server.option_cases import SCHEMA
 from megatron_rollout.engine.grammar import constraints, response
 from megatron_rollout.engine.grammar.compiler import Grammars
 from megatron_rollout.types import SamplingParams
 
 REQUESTS, DRAFTS, ROUNDS = 256, 3, 7
 LENGTHS = 100, 900, 2_000, 32_000
-_SCHEMA = {"type": "object", "properties": {"a": {"type": "string"}}, "required": ["a"]}
 #: Each grammar, and the text after which it allows words.
 GRAMMARS = {
-    "json_schema": (SamplingParams(json_schema=json.dumps(_SCHEMA)), '{"a":"'),
+    "json_schema": (SamplingParams(json_schema=json.dumps(SCHEMA)), '{"a":"'),
     "regex": (SamplingParams(regex=r"[\s\S]*\\boxed\{\d+\}"), ""),
 }
 _MAX_COPIED_TOKENS = {"chosen": response._MAX_COPIED_TOKENS, "copy": math.inf, "rollback": -1}

@@ -17,7 +17,7 @@ TEMPLATE = (
 )
 _USER = {"role": "user", "content": "a"}
 _STOP = "Observation: "
-_SCHEMA = {"type": "object", "properties": {"a": {"type": "string"}}, "required": ["a"]}
+SCHEMA = {"type": "object", "properties": {"a": {"type": "string"}}, "required": ["a"]}
 
 
 class Case(NamedTuple):
@@ -55,7 +55,7 @@ def chat(**fields: Any) -> Case:
 
 
 def _tools(count: int) -> list[dict[str, Any]]:
-    return [{"type": "function", "function": {"name": f"f{i}", "parameters": _SCHEMA}} for i in range(count)]
+    return [{"type": "function", "function": {"name": f"f{i}", "parameters": SCHEMA}} for i in range(count)]
 
 
 def _biases(count: int) -> dict[int, float]:
@@ -94,8 +94,8 @@ OPTIONS = {
     "thinking_token_budget": generate({"thinking_token_budget": 50_000}),
     "regex": generate(regex="[ 0-9a-f]+!"),
     "ebnf": generate(ebnf='root ::= [ 0-9a-f]+ "!"'),
-    "json_schema": generate(json_schema=_SCHEMA),
-    "json_schema after reasoning": generate({"require_reasoning": True}, json_schema=_SCHEMA),
+    "json_schema": generate(json_schema=SCHEMA),
+    "json_schema after reasoning": generate({"require_reasoning": True}, json_schema=SCHEMA),
     "stream": generate({"stream": True}),
     "stream, return_logprob, require_reasoning": generate(_LOGPROBS | {"stream": True, "require_reasoning": True}),
     "stream, top_logprobs_num 5": generate(_LOGPROBS | {"stream": True, "top_logprobs_num": 5}),
@@ -141,7 +141,7 @@ CALLS: dict[str, Callable[[], Case]] = {
     ),
     "1,024 samples, 4,000 stop strings": lambda: generate(n=1024, stop=_stops(4000)),
     "16 samples, 4,096 stop strings of 1,024": lambda: generate(n=16, stop=_stops(4096, 1024), max_new_tokens=8),
-    "1,024 samples, json_schema": lambda: generate(n=1024, json_schema=_SCHEMA),
+    "1,024 samples, json_schema": lambda: generate(n=1024, json_schema=SCHEMA),
     "256 samples of 32,000 tokens": lambda: generate(_prompt(32_000), n=256),
     "1,024 samples of 64,000 tokens (1 GiB)": lambda: generate(_prompt(64_000), n=1024),
     "512 samples of 128,000 tokens (1 GiB)": lambda: generate(_prompt(128_000), n=512),

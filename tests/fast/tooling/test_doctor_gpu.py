@@ -128,7 +128,7 @@ WRONG_OUTPUTS = {
     "top logprobs": ("engine/sampler/sampler.py", "torch.cat(values).view(", "(torch.cat(values) - 1).view("),
     "nuclei": ("engine/sampler/draws.py", ".add_(within[:, None])", ""),
     "routed experts": ("engine/runner.py", ".index_select(1, layers)", ".index_select(1, layers).flip(0)"),
-    "grammar": ("engine/grammar/constraints.py", "response.advance(tokens[place])", "pass"),
+    "grammar": ("engine/grammar/constraints.py", "by_id[key].advance(tokens[row])", "pass"),
 }
 
 

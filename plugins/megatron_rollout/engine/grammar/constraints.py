@@ -43,10 +43,10 @@ def _threads_for(responses: list[ConstrainedResponse]) -> int:
 
 
 class _Constrained(NamedTuple):
-    """The constrained samples of a step: their places among its samples and, on the leader, their responses."""
+    """The constrained samples of a step: their indices among its samples and, on the leader, their responses."""
 
     step: Launched
-    places: list[int]
+    indices: list[int]
     responses: list[ConstrainedResponse]
     threads: int
 
@@ -91,17 +91,17 @@ class Constraints:
         if not self._running:
             return None
         previous = self._previous
-        rows = previous._replace(step=step) if previous and previous.step.ids == step.ids else self._locate(step)
-        self._previous = rows if rows.places else None
-        if not rows.places:
+        constrained = previous._replace(step=step) if previous and previous.step.ids == step.ids else self._locate(step)
+        self._previous = constrained if constrained.indices else None
+        if not constrained.indices:
             return None
-        decoding = bisect_left(rows.places, step.batch.decoding)
-        shape = decoding * step.batch.width + len(rows.places) - decoding, self.grammars.mask_bytes
+        decoding = bisect_left(constrained.indices, step.batch.decoding)
+        shape = decoding * step.batch.width + len(constrained.indices) - decoding, self.grammars.mask_bytes
         if self._is_leader:
             if previous is not None:
                 _follow(previous)
             masks = torch.empty(shape, dtype=torch.uint8, pin_memory=on_gpu())
-            self._compute(rows, decoding, masks.numpy())
+            self._compute(constrained, decoding, masks.numpy())
             masks = to_device(masks, device())
         else:
             masks = torch.empty(shape, dtype=torch.uint8, device=device())
@@ -114,68 +114,61 @@ class Constraints:
 
     def _locate(self, step: Launched) -> _Constrained:
         """Find the step's constrained samples, and forget those that no longer run."""
-        places = [place for place, key in enumerate(step.ids) if key in self._running]
-        self._running = {step.ids[place]: self._running[step.ids[place]] for place in places}
+        indices = [index for index, key in enumerate(step.ids) if key in self._running]
+        self._running = {step.ids[index]: self._running[step.ids[index]] for index in indices}
         responses = [response for response in self._running.values() if response]
-        return _Constrained(step, places, responses, _threads_for(responses))
+        return _Constrained(step, indices, responses, _threads_for(responses))
 
-    def _compute(self, rows: _Constrained, decoding: int, masks: np.ndarray) -> None:
+    def _compute(self, constrained: _Constrained, decoding: int, masks: np.ndarray) -> None:
         """Fill `masks` for these samples, of which the first `decoding` have a row for each draft token too.
 
         It fills every sample's first row, then the rows after one draft token, and so on.
         """
-        step, places, responses, threads = rows
+        step, indices, responses, threads = constrained
         width = step.batch.width
         first_rows = [*range(0, decoding * width, width), *range(decoding * width, len(masks))]
-        has_failed = _fill(masks, responses, first_rows, threads)
+        _fill(masks, responses, first_rows, threads)
         if decoding and width > 1:
             assert self._drafts is not None
             self._drafts[1].synchronize()
-            drafts = self._drafts[0].numpy()[places[:decoding]]
-            has_failed |= _fill_after_drafts(masks, responses[:decoding], drafts, threads)
-        if has_failed:
-            for place, response in zip(places, responses, strict=True):
-                step.samples[place].grammar_error = response.error
+            drafts = self._drafts[0].numpy()[indices[:decoding]]
+            _fill_after_drafts(masks, responses[:decoding], drafts, threads)
+        for index, response in zip(indices, responses, strict=True):
+            step.samples[index].grammar_error = response.error
 
 
-def _follow(rows: _Constrained) -> None:
+def _follow(constrained: _Constrained) -> None:
     """Wait for an earlier step, whether or not the engine has collected it, and advance the grammars by its tokens."""
-    step, places, responses, _ = rows
+    step, indices, responses, _ = constrained
     if step.draws is None:
         return
     step.done.synchronize()
     tokens = step.draws.tokens.tolist()
-    if step.accepted is None:
-        for place, response in zip(places, responses, strict=True):
-            response.advance(tokens[place])
-        return
-    by_id = {step.ids[place]: response for place, response in zip(places, responses, strict=True)}
+    by_id = {step.ids[index]: response for index, response in zip(indices, responses, strict=True)}
     for row, _, key in step.rows():
         if key in by_id:
             by_id[key].advance(tokens[row])
 
 
-def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[int], threads: int) -> bool:
-    """Write the mask of each response's next token into its row of `masks`, and return whether a grammar has failed."""
+def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[int], threads: int) -> None:
+    """Write the mask of each response's next token into its row of `masks`."""
     from llguidance.numpy import fill_next_token_bitmask_par
 
     if matchers := [(response.matcher, row) for response, row in zip(responses, rows, strict=True) if response.matcher]:
         fill_next_token_bitmask_par(_executor(threads), matchers, masks.view(np.int32))
     if len(matchers) < len(rows):
         masks[[row for response, row in zip(responses, rows, strict=True) if response.matcher is None]] = 0xFF
-    data, size, has_failed = masks.reshape(-1).data, masks.shape[1], False
+    data, size = masks.reshape(-1).data, masks.shape[1]
     for response, row in zip(responses, rows, strict=True):
         if (matcher := response.answer_matcher) is None or matcher.is_stopped():
             response.complete(data[row * size : (row + 1) * size])
-            has_failed |= bool(response.error)
-    return has_failed
 
 
 def _fill_after_drafts(
     masks: np.ndarray, responses: list[ConstrainedResponse], drafts: np.ndarray, threads: int
-) -> bool:
-    """Do the same for the masks that follow the draft tokens [responses, drafts]. The responses stay where they were."""
-    width, has_failed = drafts.shape[1] + 1, False
+) -> None:
+    """Write the masks that follow the draft tokens [responses, drafts], and leave the responses where they were."""
+    width = drafts.shape[1] + 1
     before: list[tuple[ConstrainedResponse, Position]] = []
     live = np.arange(len(responses))
     for depth in range(1, width):
@@ -188,7 +181,6 @@ def _fill_after_drafts(
             before = [(response, response.begin_drafts()) for response in following]
         for response, token in zip(following, tokens[is_allowed].tolist(), strict=True):
             response.advance(token)
-        has_failed |= _fill(masks, following, rows[is_allowed].tolist(), threads)
+        _fill(masks, following, rows[is_allowed].tolist(), threads)
     for response, position in before:
         response.go_back(position)
-    return has_failed
