@@ -80,7 +80,8 @@ def measure_rank(
                     size += shard.nbytes
                 if inner is not part.optimizer and not shard.is_cuda:  # The offloaded optimizer's copy of the gradient.
                     size += shard.nbytes
-                for usage in [memory.gpu] * shard.is_cuda + [memory.cpu] * (offloads or not shard.is_cuda):
+                of_gpu_shard = [memory.gpu, memory.cpu] if offloads else [memory.gpu]
+                for usage in of_gpu_shard if shard.is_cuda else [memory.cpu]:
                     if isinstance(part, DistributedOptimizer):
                         usage.sharded += size
                     else:

@@ -79,7 +79,7 @@ def server_flags(args: argparse.Namespace, given: Sequence[str]) -> list[str]:
         unwanted.add_argument(f"--{flag}")
     unwanted.add_argument("--await-weights", "--enable-score-centering", action="store_true")
     _, rest = unwanted.parse_known_args([re.sub("^--sglang-", "--", word) for word in given])
-    sleep = ["--enable-memory-saver", "--discard-weights-on-sleep"] * args.colocate
+    sleep = ["--enable-memory-saver", "--discard-weights-on-sleep"] if args.colocate else []
     model = ["--model-path", args.hf_checkpoint, "--tp-size", str(args.rollout_num_gpus_per_engine)]
     return [*model, BY_DEFAULT, *sleep, *rest]
 

@@ -155,7 +155,8 @@ class Comparison:
         scored = []
         for response in self._random.sample(responses[:-1], min(_SCORED, len(responses)) - 1) + responses[-1:]:
             end = [*response.ids, self._image_token].index(self._image_token)  # In a prompt, it would need an image.
-            scored += [response._replace(ids=response.ids[:end], logprobs=response.logprobs[:end])] * bool(end)
+            if end:
+                scored.append(response._replace(ids=response.ids[:end], logprobs=response.logprobs[:end]))
         used = norms or self._norms
 
         def score(share: float = torch.finfo(self.precision).eps / 2) -> list[float]:

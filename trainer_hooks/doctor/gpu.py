@@ -82,7 +82,8 @@ def _alternatives(
         (with_flash, "--rollout-attention-backend triton", ""),
         (engine.attention_backend != "torch", "--rollout-attention-backend torch", "--true-on-policy"),
     ):
-        advice = [f"with {added}"] * bool(added) + [f"without {removed}"] * (removed in flags)
+        advice = [f"with {added}"] if added else []
+        advice += [f"without {removed}"] if removed in flags else []
         if applies and advice:
             yield " and ".join(advice), [*(flag for flag in flags if flag != removed), *added.split()]
 

@@ -47,7 +47,7 @@ def name_of(owner: Owner) -> str:
 
 def plural(count: int, noun: str) -> str:
     """Return a count with its noun, as in "1 failure" and "2 failures"."""
-    return f"{count} {noun}{'s' * (count != 1)}"
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def _place_in(event: Event) -> GpuSet:

@@ -125,7 +125,7 @@ def check_speed(trial: Path) -> Result:
     if not tolerance.limits:
         next_step = "Let your rollout function keep `rollout_log_probs`, and repeat steps 2 and 3."
         return Result(NOT_RUN, f"{finding}; no logprobs were checked", next_step, table)
-    return Result(PASSED, finding, "Read the warnings in `compare.json`." * bool(comparison["warnings"]), table)
+    return Result(PASSED, finding, "Read the warnings in `compare.json`." if comparison["warnings"] else "", table)
 
 
 def _kind(engine_name: str) -> str:

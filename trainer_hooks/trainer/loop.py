@@ -114,7 +114,7 @@ def train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) 
     if checkpoints.changed_options:
         report.note(f"the command changes {', '.join(checkpoints.changed_options)}")
     for role, (saved, now) in checkpoints.next_rates.items():
-        report.note(f"the {role}'s next learning rate is {now:g}" + f", and was {saved:g}" * (saved != now))
+        report.note(f"the {role}'s next learning rate is {now:g}" + (f", and was {saved:g}" if saved != now else ""))
     runtime.profile.resumed(start)
     runtime.finish_generation()
     if start == 0 and job.warmup:

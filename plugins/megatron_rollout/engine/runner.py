@@ -106,7 +106,7 @@ class ModelRunner:
         layers = [layer.layer_number - 1 for layer in model.decoder.layers]
         self.cache = KVCache(
             architecture,
-            layers + [architecture.num_layers] * (config.speculative_algorithm == "mtp"),
+            [*layers, architecture.num_layers] if config.speculative_algorithm == "mtp" else layers,
             blocks=size.blocks + 1,
             block_size=config.block_size_tokens,
             slots=self._spare_state + 1,

@@ -76,8 +76,8 @@ def attention_layers(config: Config, family: Family) -> tuple[AttentionConfig, .
 def layer_problems(resolved: Config, stated: Config, family: Family) -> Iterator[str]:
     """Yield what is unsupported about the layers' types, windows, RoPE and numbers of KV heads."""
     config = {**stated, **resolved}
-    supported = {FULL, *["linear_attention"] * bool(family.delta), *[SLIDING] * family.windows}
-    supported = INDEXED if family.indexer else supported
+    layer_kinds = {FULL: True, "linear_attention": family.delta, SLIDING: family.windows}
+    supported = INDEXED if family.indexer else {kind for kind, is_supported in layer_kinds.items() if is_supported}
     if unsupported := set(config.get("layer_types") or ()) - supported:
         yield f"layer_types {sorted(unsupported)} are not supported, only {sorted(supported)}"
     window = config.get("sliding_window")

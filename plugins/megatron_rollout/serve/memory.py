@@ -117,7 +117,7 @@ def describe(architecture: Architecture, engine: EngineConfig, tp: int, pp: int)
     weights = weight_bytes(with_draft_layer(architecture, engine), tp, pp)
     groups = architecture.attention_dp
     return (
-        f"Each GPU has {weights / 2**30:.1f} GiB of {'FP8 ' * architecture.fp8}weights "
+        f"Each GPU has {weights / 2**30:.1f} GiB of {'FP8 ' if architecture.fp8 else ''}weights "
         f"and {engine.buffer_size_gb:.1f} GiB "
         f"of cache. That is {tokens}, or {size.full_samples(engine)} samples of the full context of "
         f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once, whose logits and sampling "

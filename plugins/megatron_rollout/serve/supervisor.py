@@ -104,7 +104,7 @@ def _summary(spec: RolloutSpec) -> str:
 
     engine = spec.engine
     ranks = spec.tp * spec.pp
-    hardware = f"{ranks} GPU{'s' * (ranks > 1)}" if gpu_count() else "the CPU"
+    hardware = f"{ranks} GPU{'s' if ranks > 1 else ''}" if gpu_count() else "the CPU"
     tokens = group_tokens(spec)
     groups = f" in each of {spec.attention_dp} attention DP groups" if spec.attention_dp > 1 else ""
     text = (

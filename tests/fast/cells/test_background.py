@@ -94,5 +94,5 @@ def test_there_is_a_launcher_only_if_the_priority_can_be_restored(monkeypatch, r
 
 @pytest.mark.parametrize("field", ["py_executable", "conda", "pip", "uv", "image_uri", "nsight"])
 def test_a_runtime_environment_with_its_own_interpreter_or_wrapper_keeps_it(monkeypatch, field):
-    monkeypatch.setattr(idle_imports, "_can_return", lambda: True)
+    monkeypatch.setattr(idle_imports, "_can_leave_idle_priority", lambda: True)
     assert idle_imports.launcher({field: "anything"}) is None

@@ -91,7 +91,7 @@ def test_an_extracted_revision_has_what_its_simulation_imports(tmp_path):
 
 @pytest.mark.slow
 def test_release_0_7_0_and_a_commit_meet_a_hang_in_the_same_call():
-    """The clock alone put this schedule's first hang into the step of one release and into the save of the other."""
+    """This schedule's first hang begins at a time when one release takes a step and the other saves."""
     options = ["--baseline", "51cce94c", "--candidate", "HEAD", "--schedules", "1", "--first-seed", "60423742"]
     done = subprocess.run([sys.executable, compare_recovery.__file__, *options], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

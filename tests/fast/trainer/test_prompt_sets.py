@@ -78,7 +78,8 @@ def test_held_out_prompts_among_the_trained_ones_are_refused_unless_the_run_is_u
     status, lines, warnings = start(data)
     assert status == 2 and part in lines[-1] and not warnings, lines
     monkeypatch.setattr("trainer_hooks.trainer.setup.goes_on", lambda args: True)
-    test_one_warning(start, data, part)
+    status, _, warnings = start(data)
+    assert status == 0 and len(warnings) == 1 and part in warnings[0], warnings
 
 
 @pytest.mark.parametrize(

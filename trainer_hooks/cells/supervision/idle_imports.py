@@ -28,10 +28,10 @@ def launcher(runtime_env: Mapping[str, object]) -> str | None:
     if {name for name, value in runtime_env.items() if value} - _PLAIN_FIELDS:
         return None
     with ThreadPoolExecutor(1) as pool:  # This thread may be left with the lower priority.
-        return shlex.join([sys.executable, __file__]) if pool.submit(_can_return).result() else None
+        return shlex.join([sys.executable, __file__]) if pool.submit(_can_leave_idle_priority).result() else None
 
 
-def _can_return() -> bool:
+def _can_leave_idle_priority() -> bool:
     """Return whether a thread may raise its priority again from idle. That needs CAP_SYS_NICE or a high RLIMIT_NICE."""
     try:
         if os.sched_getscheduler(0) != os.SCHED_OTHER:

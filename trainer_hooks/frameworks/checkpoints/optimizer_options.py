@@ -61,7 +61,8 @@ def _matching_groups_without_settings(optimizer: Any, *, takes_settings: bool = 
         importlib.import_module(f"megatron.core.optimizer.{n}") for n in ("distrib_optimizer", "optimizer")
     )
     # A key that no group has takes the place of a setting, because 0.21 reads other keys by their position.
-    keys = tuple(key + "_ignored" * (key in _SETTINGS) for key in getattr(plain, "param_group_identifier_keys", ()))
+    stock_keys = getattr(plain, "param_group_identifier_keys", ())
+    keys = tuple(f"{key}_ignored" if key in _SETTINGS else key for key in stock_keys)
     identifiers = [tuple(group.get(key) for key in keys) for group in optimizer.param_groups]
     # Only the distributed optimizer can give two groups the same saved one.
     tolerant = () if takes_settings else (sharded,)

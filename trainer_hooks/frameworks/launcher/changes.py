@@ -71,7 +71,9 @@ def changed_options(roles: Mapping[str, Namespace]) -> list[str]:
             saved, present = _comparable(role, args, rollout)
             names = sorted(name for name in saved if present.get(name, saved[name]) != saved[name])
             of_role = (f"{name} {saved[name]} (now {present[name]})" for name in names)
-            changes += [text + " for the critic" * (role == "critic") for text in of_role if text not in changes]
+            changes += [
+                f"{text} for the critic" if role == "critic" else text for text in of_role if text not in changes
+            ]
     return changes
 
 

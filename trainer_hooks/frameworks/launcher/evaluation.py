@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 _NAME = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
 
 
-def give_schedule(args: Namespace) -> None:
+def schedule_one_step(args: Namespace) -> None:
     """Before the framework's validation, give such a launch a schedule of one step, as Megatron rejects one of none."""
     options = view(args)
     if options.num_rollout == 0 and (options.eval_interval or options.save_hf):

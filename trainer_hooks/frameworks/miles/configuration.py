@@ -23,7 +23,7 @@ from trainer_hooks.frameworks.checkpoints import load_options
 from trainer_hooks.frameworks.checkpoints.directories import tracks_adapters
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.launcher.evaluation import give_schedule
+from trainer_hooks.frameworks.launcher.evaluation import schedule_one_step
 from trainer_hooks.frameworks.miles import hooks
 from trainer_hooks.frameworks.miles.debug_log import debug_log_of
 from trainer_hooks.frameworks.miles.executor import load_former_positions
@@ -63,7 +63,7 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
     def prepare(args: Namespace) -> None:
         vars(given).update(vars(args))
         vars(args).update(changes)
-        give_schedule(args)  # The launcher does that only around the first parse.
+        schedule_one_step(args)  # The launcher does that only around the first parse.
         select_features(args, wants_our_cells(given))
         _keep_prompt_order(args)
         if args.num_trainer_cells is not None and args.lora_rank and tracks_adapters(args.load):

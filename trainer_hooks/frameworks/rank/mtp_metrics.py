@@ -25,7 +25,7 @@ def mtp_sums(helper: Any, config: Any) -> MtpSums:
         names = ["loss_values", "correct_values", "total_values"]
     else:  # The frameworks' newest commits of Megatron can also sum the tokens' losses.
         is_per_token = tracker.setdefault("calculate_per_token_loss", config.calculate_per_token_loss)
-        names = ["loss_sums", *["num_tokens"] * is_per_token]
+        names = ["loss_sums", "num_tokens"] if is_per_token else ["loss_sums"]
     for name in names:
         if name not in tracker:
             tracker[name] = torch.zeros(config.mtp_num_layers, device=torch.cuda.current_device())

@@ -80,7 +80,8 @@ class SavingRank:
         with self._onloaded("save"):
             fault_point("checkpoint")
             earlier = self._finalize(blocking=True)
-            turned_off = [*_AFTER_CHECKPOINT * for_recovery, *["async_save"] * bool(force_sync or earlier.failure)]
+            turned_off = [*_AFTER_CHECKPOINT] if for_recovery else []
+            turned_off += ["async_save"] if force_sync or earlier.failure else []
             self.keeps_checkpoint = keep_checkpoint
             self._use_policy()
             try:

@@ -60,7 +60,7 @@ def server_command(args: Namespace) -> list[str]:
         command += ["--request-timeout", str(timeout)]
     if Settings(args).server_awaits_weights:  # The supervisor sets this.
         command += ["--await-weights"]
-    return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
+    return [*command, "--discard-weights-on-sleep"] if _updates_all_after_sleep(args) else command
 
 
 def _updates_all_after_sleep(args: Namespace) -> bool:

@@ -96,7 +96,8 @@ class RecurrentAttention(Attention):
             source, target, snapshot, after = batch.states[row].tolist()
             start = bounds[row]
             carried = (self.history[source], self.states[source].mT) if source >= 0 else None
-            for end, slot in [(start + after, snapshot)] * bool(after) + [(bounds[row + 1], target)]:
+            snapshots = [(start + after, snapshot)] if after else []
+            for end, slot in [*snapshots, (bounds[row + 1], target)]:
                 if end > start:
                     out[start:end], carried = self.module.extend(x[start:end], carried)
                 assert carried is not None

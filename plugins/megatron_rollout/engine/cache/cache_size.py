@@ -45,7 +45,7 @@ def _layer_bytes(a: Architecture, layer: int, tp: int, dtype: str) -> int:
     heads, width = attention.num_kv_heads * attention.kv_copies // tp, 2 * attention.head_dim
     if a.latent:
         heads, width = 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
-    size = heads * (width * _ITEM_BYTES[dtype] + _SCALE_BYTES * (dtype == "fp8_e4m3"))
+    size = heads * (width * _ITEM_BYTES[dtype] + (_SCALE_BYTES if dtype == "fp8_e4m3" else 0))
     if indexer := a.indexer_of(layer):
         size += indexer.head_dim * _ITEM_BYTES["bfloat16" if dtype == "fp8_e4m3" else dtype]
     return size
@@ -64,7 +64,7 @@ def _stage_bytes(architecture: Architecture, tp: int, pp: int, dtype: str, mtp: 
     stages = []
     for stage in a.stages(pp):
         sizes = [0, 0]
-        for layer in filter(a.has_kv_cache, {*stage, *[a.num_layers] * mtp}):
+        for layer in filter(a.has_kv_cache, {*stage, a.num_layers} if mtp else stage):
             sizes[a.attention(layer).window is not None] += _layer_bytes(a, layer, tp, dtype)
         stages.append((sizes[0], sizes[1]))
     return stages

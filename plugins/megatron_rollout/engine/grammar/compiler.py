@@ -102,7 +102,7 @@ class Grammars:
         lead = ""
         if params.reasoning_state != "none" and not (text.startswith(AFTER_REASONING) or self.covers_thought(params)):
             header = lark_pieces(vocabulary.tags.answer, vocabulary.added) if vocabulary.tags.answer else []
-            lead = " ".join(header) or PADDING * (kind == "json_schema")
+            lead = " ".join(header) or (PADDING if kind == "json_schema" else "")
         try:
             with self._lock_of((kind, text, lead)):
                 return self._compiled(kind, text, lead)

@@ -238,7 +238,8 @@ class _Arguments:
         first = later = self._rules.add("")
         for rule, count in reversed(members):
             following = self._rules.add(f"({joiner} {rule}){count} {later}")
-            first = self._rules.add(f"{rule} {following if count == '*' else later}" + f" | {first}" * bool(count))
+            present = f"{rule} {following if count == '*' else later}"
+            first = self._rules.add(f"{present} | {first}" if count else present)
             later = following
         return first
 
@@ -343,7 +344,8 @@ class _Arguments:
             if i >= min_items and (not self._schema.types(*schemas) or (max_items is not None and i >= max_items)):
                 rule = ""
                 continue
-            item = f"{'","' * bool(i)} {self._quoted_value(key, schemas)}"
+            comma, optional = '","' if i else "", "?" if i >= min_items else ""
+            item = f"{comma} {self._quoted_value(key, schemas)}"
             repeats = f"{{{max(min_items - i, 0)},{'' if max_items is None else max_items - i}}}"
-            rule = self._rules.add(f"({item}){repeats}" if i == last else f"({item} {rule}){'?' * (i >= min_items)}")
+            rule = self._rules.add(f"({item}){repeats}" if i == last else f"({item} {rule}){optional}")
         return rule

@@ -48,7 +48,7 @@ class _HarmonyReader(MessageReader):
         while self._in_message:
             # Outside reasoning, a tag that no header follows may be part of a JSON string.
             follow = ("",) if self._thinking else _NEXT
-            end_tag = re.search(f"(?:{_END})(?={'|'.join(map(re.escape, follow))}{r'|\Z' * end})", text)
+            end_tag = re.search(f"(?:{_END})(?={'|'.join(map(re.escape, follow))}{r'|\Z' if end else ''})", text)
             undecided = 0 if end else partial_match_length(text, [tag + start for tag in _ENDS for start in follow])
             decided = end_tag.start() if end_tag else len(text) - undecided
             self._add_text(text[:decided])

@@ -70,7 +70,8 @@ def probe_template(
     tools = [{"type": "function", "function": {"name": "f", "description": "F.", "parameters": schema}}]
 
     def render(*messages: Message, system: bool = False) -> str:
-        start = [*[{"role": "system", "content": _SYSTEM}] * system, {"role": "user", "content": _QUESTION}]
+        start = [{"role": "system", "content": _SYSTEM}] if system else []
+        start.append({"role": "user", "content": _QUESTION})
         options = dict(switches, tokenize=False, add_generation_prompt=True)
         try:
             text = tokenizer.apply_chat_template(

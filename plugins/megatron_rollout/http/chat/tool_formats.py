@@ -161,20 +161,20 @@ class _Parser:
         boundary = "|".join((r"\Z", *map(re.escape, (*self.openers, *layout.stops))))
         closing = _pattern(layout.block[1])
         self.footer = closing if layout.block[1].endswith(">") else rf"{closing}(?=\s*+(?:{boundary}))"
-        self.footer += rf"(?:\s*+{_pattern(layout.section[1])})?" * bool(layout.section[1])
+        self.footer += rf"(?:\s*+{_pattern(layout.section[1])})?" if layout.section[1] else ""
         start = r'\{\s*"(?:name|type|parameters|arguments|id)"' if layout.call.startswith("{") else self._head
         if not layout.parameter:
-            start += r"\s*+\{" * (start is self._head)
+            start += r"\s*+\{" if start is self._head else ""
         elif not layout.quote:
             self._key, self._value_end = map(_pattern, layout.around_value)
-            ends = rf"{self._tail}\s*+(?:{closing}{f'|{self._head}' * bool(self._tail)})"
+            ends = rf"{self._tail}\s*+(?:{closing}{f'|{self._head}' if self._tail else ''})"
             self._following = _unnamed(f"{re.escape(_first_tag(layout.parameter))}|{ends}")
             self.raw_value_end = rf"{self._value_end}\s*+{self._tail}\s*+{closing}"
             start = re.escape(_first_tag(layout.call)) or rf"{start}(?=\s*+(?:{self._following}))"
         elif layout.quote != '"':  # Numbers may follow the last string.
             self.raw_value_end = rf"{(quote := re.escape(layout.quote))}(?s:(?!{quote}).)*?{self._tail}{closing}"
         opening = rf"(?:\A|{re.escape(self.openers[0])})" if self.bare else _pattern(layout.block[0])
-        section = rf"(?:{_pattern(layout.section[0])}\s*+)?" * bool(layout.section[0])
+        section = rf"(?:{_pattern(layout.section[0])}\s*+)?" if layout.section[0] else ""
         self.header = rf"{section}{opening}(?=\s*+{_unnamed(start)})"
 
     def calls(self, scanner: _Scanner, tools: Tools) -> list[ToolCall]:

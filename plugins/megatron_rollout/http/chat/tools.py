@@ -66,7 +66,8 @@ class MessageReader:
         self._formats = list(formats) if tools else []
         self._openers = tuple({opener for form in self._formats for opener in form.openers})
         # These count only before the first word of the content.
-        self._leading_marks = [self._open] * (thinking is not None) + ["{" for form in self._formats if form.bare]
+        self._leading_marks = [] if thinking is None else [self._open]
+        self._leading_marks += ["{" for form in self._formats if form.bare]
         self._pending = prefix  # This text may be the start of a tag.
         self._held: list[str] = []  # Everything since a possible call began.
         self._space = ""  # Trailing whitespace of the content, which is dropped if a call follows.

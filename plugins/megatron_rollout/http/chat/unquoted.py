@@ -75,8 +75,8 @@ def string_regex(alternatives: Sequence[Alternative], not_free: Sequence[str] = 
             conditions.append(
                 f"({' | '.join(lark_string(text) for text in option.values.values() if type(text) is str)})"
             )
-        excluded = [*never, *(not_free if option.values is None else ())]
-        conditions += [f"~/(?s:{_SPACE}({'|'.join(excluded)}){_SPACE})/"] * bool(excluded)
+        if excluded := [*never, *(not_free if option.values is None else ())]:
+            conditions.append(f"~/(?s:{_SPACE}({'|'.join(excluded)}){_SPACE})/")
         choices.append(" & ".join(conditions))
     return " | ".join(dict.fromkeys(choices))
 
@@ -102,5 +102,6 @@ def _search(pattern: str) -> str:
             raise ValueError(
                 f"this model's tool call format cannot enforce the pattern {pattern!r:.80}; put ^ and $ outside groups"
             )
-        choices.append(f"{'(?s:.*)' * (not start)}({regex_to_lark(''.join(inner), 'dw')}){'(?s:.*)' * (not end)}")
+        before, after = ("" if is_anchored else "(?s:.*)" for is_anchored in (start, end))
+        choices.append(f"{before}({regex_to_lark(''.join(inner), 'dw')}){after}")
     return f"/{'|'.join(choices)}/"

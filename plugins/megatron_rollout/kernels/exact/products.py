@@ -132,7 +132,8 @@ def tiles(x: Tensor, *, plain: bool) -> list[Tile]:
     sizes = [(64, 16), (64, 32), (64, 64)]
     if x.element_size() == 2:
         sizes += [(128, 64), (128, 128)]
-        sizes += [(128, 256)] * (plain and shared_memory(x.device) > 160 * 1024)
+        if plain and shared_memory(x.device) > 160 * 1024:
+            sizes.append((128, 256))
     return sizes
 
 

@@ -25,8 +25,8 @@ class SlimeServerActor(ServerActor, upstream.SGLangEngine):
 
     def _start(self, options: upstream.ServerArgs) -> Server:
         # slime asks for nuclei in each request, but the router drops that field.
-        flags = ["--enable-return-top-p-token-ids"] * (self.args.rollout_top_p not in (None, 1.0))
-        flags += ["--enable-score-centering"] * bool(self.args.use_score_centering)
+        flags = ["--enable-return-top-p-token-ids"] if self.args.rollout_top_p not in (None, 1.0) else []
+        flags += ["--enable-score-centering"] if self.args.use_score_centering else []
         return start_server(self.args, options, flags)
 
 
