@@ -89,8 +89,8 @@ def test_miles_recorded_megatron_scripts_get_a_plan() -> None:
     assert (len(plans), len(fsdp)) == (89, 5)
     assert all(plan.rows["Saves"].startswith("to DIR/checkpoints") for plan in plans.values() if plan.trains)
     assert all(plans[name].trains for name in ("run_qwen3_dense.py", "run_qwen3_4b_ppo.py"))
-    unread = {name for name, plan in plans.items() if "has not read" in plan.rows.get("Lean steps", "")}
-    assert unread == {"run_deepseek_v4_1.py", "run_qwen3_8_next.py"}
+    assert [name for name, plan in plans.items() if "has not read" in plan.rows.get("Lean steps", "")] == []
+    assert "omits the old-logprob pass" in plans["run_qwen3_8_next.py"].rows["Lean steps"]
 
 
 #: Parts of the paths of Miles' scripts whose GPUs hold two replicas of the model, each with whole colocated servers.

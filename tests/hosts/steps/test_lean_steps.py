@@ -323,7 +323,7 @@ def run_script(job, output, more=""):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     more += f""" --use-tensorboard {NO_PROMPTS}
-        --save {output}/saved --save-interval {ROLLOUTS} --save-hf {output}/{{rollout_id}}"""
+        --save {output}/saved --save-interval {ROLLOUTS} --save-hf {output}/run/hf/{{rollout_id}}"""
     with (
         mock.patch.dict(os.environ, TENSORBOARD_DIR=f"{output}/board"),
         running(job, output / "log", *stock_options(job, more)) as run,
@@ -331,7 +331,7 @@ def run_script(job, output, more=""):
         assert run.wait(LIMIT_S) == 0, (output / "log").read_text()[-4000:]
     board = EventAccumulator(f"{output}/board", purge_orphaned_data=False).Reload()
     steps = {name: sorted({point.step for point in board.Scalars(name)}) for name in board.Tags()["scalars"]}
-    return exported_weights(output / str(ROLLOUTS - 1)), steps
+    return exported_weights(output / f"run/hf/{ROLLOUTS - 1}"), steps
 
 
 @pytest.fixture(scope="module")
