@@ -186,7 +186,8 @@ class RunDirectory:
             if present and not missing:
                 return Checkpoint(rollout, present)
             if missing and all(self._was_saved(role, rollout, places[role]) for role in missing):
-                folder = [*places[missing[0]][:1], *self._saves[missing[0]]][-1] / f"iter_{rollout:07d}"
+                saves = [*self._saves[missing[0]][-1:], *places[missing[0]][:1], self.path]  # The run may have moved.
+                folder = next(filter(Path.is_dir, saves[:-1]), saves[0]) / f"iter_{rollout:07d}"
                 problem = "belongs to another run" if is_finished(folder) else "is missing or incomplete"
                 remedy = "Restore it, or name the directory that now holds it in --save"
                 instead = f"If it is gone for good, begin a new run with --run-dir NEW_DIR --from {self.path}"

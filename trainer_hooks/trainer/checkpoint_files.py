@@ -24,7 +24,7 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
 from trainer_hooks.events.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.events.log import iter_events
 from trainer_hooks.migrations.built_in import migrate_data_position, migrate_rank_state, migrate_run_state
-from trainer_hooks.runs.folders import numbered
+from trainer_hooks.runs.folders import BUILT_IN_MARK, numbered
 from trainer_hooks.runs.schedule import check_schedule
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.options import build_parser, training_dtype
@@ -32,7 +32,7 @@ from trainer_hooks.trainer.spill import Spill
 from trainer_hooks.trainer.task import task_files
 
 #: The driver's state. It is written last, so its presence marks a checkpoint as complete.
-STATE = "run.json"
+STATE = BUILT_IN_MARK
 #: The options whose defaults have changed between releases. A checkpoint records their values, and a resumed run keeps
 #: those unless the command line sets them.
 KEPT_OPTIONS = frozenset({"tool_key", "kl_loss_type", "task_defaults"})

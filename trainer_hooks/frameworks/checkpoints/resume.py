@@ -131,7 +131,7 @@ def _return_to_origin(run: RunDirectory, role: str, roles: Mapping[str, Namespac
     saves = [str(save) for owner in (role, *roles) for save in (view(roles[owner]).save, *run.places(owner)) if save]
     given, is_in_place = Settings(args).load_options or {}, any(is_same_directory(options.load, one) for one in saves)
     if save := next((one for one in saves if origin is not None and run.is_origin(role, path_of(one, origin))), None):
-        _select(args, save, origin or 0, given.keys())
+        _select(args, save, origin or 0, given.keys() if options.finetune else [n for n in NO_LOAD if options[n]])
         args.start_rollout_id = given.get("start_rollout_id")
     elif is_in_place and run.stepped is not None and not is_converted(options.load):
         _select_initial_weights(args)
