@@ -12,7 +12,7 @@ from framework_modules import framework_module
 from script_models import INT4
 from script_plans import plan_of
 from script_tables import MISTAKES
-from scripts import alone, examples, page, submitted
+from scripts import alone, examples, import_framework, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES
@@ -88,9 +88,17 @@ def test_miles_recorded_megatron_scripts_get_a_plan() -> None:
     assert "store Adam state" in others["run_kimi_k3.py"]  # Miles cannot save an adapter that SGD trains.
     assert (len(plans), len(fsdp)) == (89, 5)
     assert all(plan.rows["Saves"].startswith("to DIR/checkpoints") for plan in plans.values() if plan.trains)
-    assert all(plans[name].trains for name in ("run_qwen3_dense.py", "run_qwen3_4b_ppo.py"))
+    assert plans["run_qwen3_dense.py"].trains
     assert [name for name, plan in plans.items() if "has not read" in plan.rows.get("Lean steps", "")] == []
     assert "omits the old-logprob pass" in plans["run_qwen3_8_next.py"].rows["Lean steps"]
+
+
+@pytest.mark.only("miles")
+def test_miles_ppo_example_gets_a_plan() -> None:
+    """Miles has recorded no command of this script."""
+    import_framework()
+    plan = alone(plan_of, ROOT / "examples/ppo/run_qwen3_4b_ppo.py", [], ROOT)
+    assert plan.trains and "DIR/checkpoints_critic" in plan.rows["Saves"], plan
 
 
 #: Parts of the paths of Miles' scripts whose GPUs hold two replicas of the model, each with whole colocated servers.

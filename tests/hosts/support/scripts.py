@@ -307,16 +307,21 @@ def _describe(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
-def examples[T](
-    checkout: Path, examine: Callable[[Path, list[str], Path], T] = examine, only: Sequence[str] = ()
-) -> Iterator[T]:
-    """Examine each script, or those whose path contains one of `only`."""
+def import_framework() -> None:
+    """Import what the scripts need, before `read_script` makes missing packages look installed."""
     framework_module("utils.arguments")
     framework_module("backends.megatron_utils.arguments")
     framework_module("utils.external_utils.command_utils")
     framework_module("backends.sglang_utils.sglang_engine")
     assert not installed().unread_files, "the tables describe a training step that we have read"
     gc.freeze()  # This makes forking cheap.
+
+
+def examples[T](
+    checkout: Path, examine: Callable[[Path, list[str], Path], T] = examine, only: Sequence[str] = ()
+) -> Iterator[T]:
+    """Examine each script, or those whose path contains one of `only`."""
+    import_framework()
     for path, words in starts(checkout):
         if not only or any(part in str(path.relative_to(checkout)) for part in only):
             yield alone(examine, path, words, checkout)
