@@ -21,7 +21,7 @@ from trainer_hooks.events.run_state import State
 
 #: How many of the latest per-cell events are kept for the timeline. With 128 cells these are about 150 rollouts.
 TIMELINE_EVENTS = 40_000
-_TIMELINE_KINDS = ("attempt", "phase")
+_TIMELINE_KINDS, _ROUTINE_TIMELINE_KINDS = ("attempt", "phase"), (b"generated", b"trained", b"refit")
 HIDDEN_KINDS = ("weights", "weight_versions", "vote", "abandoned", "place", "nodes_suspected", "fault_observed")
 #: One request reads for at most this many seconds, and then reports its progress.
 _READ_S = 0.5
@@ -65,7 +65,7 @@ class LogSummary:
                 for event in events:
                     if isinstance(event, Event):
                         self._add(event)
-                    elif kind_of(event).decode() not in HIDDEN_KINDS:  # Most are dropped without ever being decoded.
+                    elif kind_of(event) in _ROUTINE_TIMELINE_KINDS:  # Most are dropped without ever being decoded.
                         self._timeline.append((self._reader.count - 1, event))
                     if time.monotonic() >= deadline:
                         return min(1.0, self._reader.offset / max(size, 1))
@@ -107,7 +107,7 @@ class LogSummary:
 
     def _add(self, event: Event) -> None:
         kind = event.kind
-        if kind in HIDDEN_KINDS or (kind == "decision" and event["decision"] == "commit"):
+        if kind in HIDDEN_KINDS:
             return
         if kind in _TIMELINE_KINDS:
             self._timeline.append((event.seq, event))

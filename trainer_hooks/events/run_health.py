@@ -13,7 +13,7 @@ from trainer_hooks.events.log import Event
 
 logger = logging.getLogger(__name__)
 
-#: The first of these events ends a launch's start, if no event has reported that the cells have loaded.
+#: The events of the training loop, apart from its phases.
 _WORK = frozenset(("generation_began", "accepted", "attempt", "committed"))
 
 
@@ -46,6 +46,8 @@ class RunHealth:
         self._in_framework, self._has_logged_end = False, True
         #: Whether a step has begun: in this launch, and since the run was last stopped.
         self._has_stepped = self._is_timed = False
+        #: Whether this launch has logged no work yet.
+        self._is_starting = False
         self._account = Account()
         self._now = self._worked_at = self._stepped_at = 0.0
         #: The closed spans of work that a rollback could still lose, and the last one while further steps may extend it.
@@ -79,9 +81,7 @@ class RunHealth:
         self._now = max(self._now, event.time)  # The next launch may run on a node whose clock is behind.
         self._account.revise(self._open)
         if kind in _WORK:
-            self._worked_at, self._left_at = self._now, math.inf
-            if self._open.idle == "start":
-                self._begin_span()
+            self._note_work(self._now if kind == "generation_began" or self._open.idle == "start" else None)
         if handler := getattr(self, f"_on_{kind}", None):
             handler(event)
 
@@ -169,6 +169,13 @@ class RunHealth:
         span.idle = idle
         span.stalls = [Period(part, span.start, causes=self._interruptions)] if self._interruptions else []
 
+    def _note_work(self, began: float | None) -> None:
+        """Note an event of the training loop. A start lasts until the first work `began`, as it may wait for servers."""
+        if self._is_starting and began is not None and not self._has_logged_end:
+            self._idle("start")
+            self._begin_span(at=began)
+        self._is_starting, self._worked_at, self._left_at = False, self._now, math.inf
+
     def _lose(self, first: int, causes: Causes) -> None:
         """Mark the training from the rollout `first` on as lost to these failures, in place of earlier such marks."""
         lost = list(
@@ -197,6 +204,7 @@ class RunHealth:
         self._trainers = set() if event.get("votes", True) else set(range(event["trainer_cells"]))
         self.servers = set(range(event["rollout_cells"]))
         self._down.clear()
+        self._is_starting = True
         self._begin_span("start")
 
     def _on_launch_ended(self, event: Event) -> None:
@@ -265,8 +273,9 @@ class RunHealth:
     def _on_phase(self, event: Event) -> None:
         end = min(event["at"], event.time)  # The clock of its node may be ahead.
         kind = event.get("phase") or _generation_phase(event)
+        if kind != "offload":  # The ranks also offload while they start.
+            self._note_work(end - event["seconds"])
         self._account.add_phase(Period(kind, end - event["seconds"], end, is_logged=True))
-        self._worked_at, self._left_at = self._now, math.inf
 
     def _on_generation_began(self, event: Event) -> None:
         key = event["rollout_id"], event["evaluation"]

@@ -32,7 +32,7 @@ class RunReader:
         """
         with closing(self.log.read_bodies()) as bodies:
             for body in bodies:
-                if (kind := kind_of(body)) in _PER_CELL or (kind == b"refit" and self._is_routine_refit(body)):
+                if self._is_routine(kind := kind_of(body), body):
                     self._skipped = body
                     yield body
                     continue
@@ -52,10 +52,12 @@ class RunReader:
         """Return the account of a run in this state. The cause of a killed driver is the `seq` of the next event."""
         return self.health.account(self.log.count, state.since) if state and state.is_killed else self.health.account()
 
-    def _is_routine_refit(self, body: bytes) -> bool:
-        """Return whether a `refit` is a successful weight update of a server that was already serving."""
-        server = _SERVER.search(body)
-        return server is not None and int(server[1]) in self._serving and b'"ok":true' in body
+    def _is_routine(self, kind: bytes, body: bytes) -> bool:
+        """Return whether an event is a cell's work, a decision to commit, or a weight update of a serving server."""
+        if kind == b"refit":
+            server = _SERVER.search(body)
+            return server is not None and int(server[1]) in self._serving and b'"ok":true' in body
+        return kind in _PER_CELL or (kind == b"decision" and b'"decision":"commit"' in body)
 
     def _follow_servers(self, event: Event) -> None:
         if event.kind == "refit" and event["ok"]:

@@ -7,6 +7,7 @@ was killed. For several runs it is 0. It is 2 if a directory holds no readable r
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import multiprocessing
 import os
@@ -139,7 +140,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     statuses, exit_status = [], 0
     processes = min(len(options.runs), os.cpu_count() or 1, _MOST_PROCESSES)
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
+    with ProcessPoolExecutor(processes, multiprocessing.get_context("fork"), initializer=gc.disable) as pool:
         for run, reading in [(run, pool.submit(read_status, run)) for run in options.runs]:
             try:
                 statuses.append(reading.result())

@@ -36,11 +36,12 @@ def test_the_stored_runs_of_all_releases(tmp_path):
 def test_the_killed_run_of_miles_has_lost_the_time_after_its_checkpoint(tmp_path):
     (run,) = unpack(TESTS / "hosts/stored/f3ffb8ed-miles-killed-run.tar.xz", tmp_path)
     events = list((reader := RunReader(run)).read())
-    loaded, saved, trained, save, last = (events[seq] for seq in (1, 18, 19, 22, -1))
-    assert (loaded.kind, saved.kind, trained["phase"], save["phase"]) == ("loaded", "committed", "train", "save")
+    update, trained, save, last = (events[seq] for seq in (2, 19, 22, -1))
+    assert (update["phase"], trained["phase"], save["phase"]) == ("update", "train", "save")
     account = reader.account(reader.state(time.time()))
     lost_s = last.time - trained["at"] - save["seconds"]
-    assert (account.lost_s, account.elapsed_s) == pytest.approx((lost_s, last.time - loaded.time), abs=1e-3)
+    elapsed_s = last.time - update["at"] + update["seconds"]
+    assert (account.lost_s, account.elapsed_s) == pytest.approx((lost_s, elapsed_s), abs=1e-3)
     assert reader.health.counts()["perf/live_trainer_cells"] == 1, "Miles' own trainer logs no heal"
 
 

@@ -178,6 +178,7 @@ def test_the_killed_run_of_miles_has_one_goodput_and_its_audit_says_what_it_cann
     assert browser.text("#lost-in-rollouts") == "Failures cost 4.3 s of this time."
     check_page(browser, tmp_path)
     assert table(browser)["save"] == "2.1 s" and "save" not in lost(browser)
+    assert browser.each("#cells .starting", "e.title")[0].startswith("starting for 7.8 s")
     browser.wait_for_text("#audit", "The audit is clean so far")
     assert "is lost" in browser.text("#status") and "lost" not in browser.text("#audit")
     note = "It cannot show which cell trained a sample"

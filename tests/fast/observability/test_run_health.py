@@ -170,6 +170,16 @@ def test_the_last_save_of_a_failed_launch_is_kept():
     assert run.costs() == {ended: 4}
 
 
+def test_a_restart_lasts_until_its_servers_take_the_first_weights():
+    run = Run()
+    started = run.start()
+    run.log("restored", steps={"actor": [2, 1]})
+    run.now += 60 + 2
+    run.phase("update", 2)
+    run.rollout(3, generate_s=12)
+    assert run.health.account().costs() == {started: {"restart": 160}}
+
+
 def test_a_start_that_fails_before_any_step_costs_nothing():
     run = Run(rollouts=0)
     run.log("launch_ended", outcome="failed")

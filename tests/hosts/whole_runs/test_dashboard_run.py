@@ -90,7 +90,7 @@ def test_a_run_with_servers_evaluations_and_saves_loses_a_cell_and_then_its_driv
         browser.wait_for_text("#state", "silent")
         check_page(browser, run.run)
         killed, death = browser.each("#failures li")
-        assert "Its training of rollout 2 is lost" in killed and death.startswith("trainer cell 1 ")
+        assert "Its training of rollout 2 is lost" in killed and death.startswith("trainer cell 1\n")
         assert "held-out reward on words 0.5 rollout 2" in browser.text("#facts")
         assert browser.run("[...scores.get('eval/words').keys()]") == [-0.5, 0, 1, 2]
         rows = set(browser.each("#shares tr[data-key]", "e.dataset.key"))

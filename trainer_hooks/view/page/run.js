@@ -85,7 +85,7 @@ const see = {
     for (const failure of failures) if (failure.e.kind != "cell_dead") failure.back ??= e.time;
     e.followsFailure = run.interruptions.length > 0;
     Object.assign(run, {name: e.run, model: e.model ?? run.model, since: run.since ?? e.time, hasEnded: false, refitted: e.time,
-      inFramework: e.generates === false, members: null});
+      inFramework: e.generates === false, unhealed: e.votes === false ? e.trainer_cells : 0, members: null});
     for (let i = 0; i < e.trainer_cells; i++) becomes(cell("trainer", i), "starting", e);
     for (let i = 0; i < e.rollout_cells && !run.inFramework; i++) becomes(cell("rollout", i), "starting", e);
   },
@@ -98,6 +98,8 @@ const see = {
     endLaunch(e.time);
     Object.assign(run, {hasEnded: true, interruptions: []});
   },
+  // Where the framework itself takes the steps, no heal announces a cell.
+  loaded(e) { for (let i = 0; i < run.unhealed; i++) becomes(cell(trains(e), i), "ready", e); },
   generated(e) { cell("rollout", e.cell).bars.push({kind: "generate", from: run.refitted, to: e.time, e}); },
   generation_began(e) {
     for (let i = 0; i < e.servers; i++) {  // An update through the disk logs no refit.
