@@ -440,7 +440,8 @@ def _conflicts(args: argparse.Namespace) -> Iterator[str]:
     for option in _MOE_BALANCING:
         if value := getattr(args, option[2:].replace("-", "_")):
             yield f"{option} {value:g}: MoE routers are trained by the policy loss only; set it to 0"
-    yield from deadline_problems(args.stop_by, has_checkpoints=bool(args.save or args.save_interval))
+    has_checkpoints = bool(args.save or args.save_interval) or args.num_rollout == 0
+    yield from deadline_problems(args.stop_by, has_checkpoints=has_checkpoints)
     if args.bf16 and args.fp32:
         yield "--bf16 and --fp32 exclude each other"
 

@@ -23,17 +23,16 @@ from simulation.recovery_rules import LISTED_FIRST
 from simulation.stall_rules import LAST_RESORTS
 from simulation.world import World, simulate
 
-from trainer_hooks import run_base
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.retries import Retries
 from trainer_hooks.cells.supervision import calls, health
 from trainer_hooks.cells.supervision.fleet import Fleet
-from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.restart import failed_nodes
+from trainer_hooks.frameworks.restart.excluded_gpus import ExcludedGpus
 from trainer_hooks.frameworks.slime.servers import routing
 
 #: With the default timeouts, these have found rare faults. A change of the plans gives them other schedules.
@@ -41,7 +40,7 @@ FOUND = 449, 1007, 2284, 314223, 635077, 3002778, 3007011, 3010140, 3014832, 301
 FOUND += 9008148, 81000614, 109001501, 109002983, 109004902, 110003153, 321277, 321667, 321837, 321918
 FOUND += 482201, 744938, 746163, 132001210, 133000173, 133000383, 133000545, 133001068, 134000491, 134000521, 135001911
 FOUND += 668143, 764140, 149101223, 149101866, 149102836, 149104436, 149104493, 149202079, 672971
-FOUND += (171400252,)
+FOUND += 171400252, 474475730
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -50,7 +49,9 @@ def simulation():
         yield
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 250), marks=pytest.mark.e2e)], ids=str)
+@pytest.mark.parametrize(
+    "seeds", [(*range(30), 1000), pytest.param(range(30, 250), marks=pytest.mark.e2e)], ids=["few", "many"]
+)
 def test_no_rule_is_broken(seeds):
     outcomes = map(simulate, seeds)
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
@@ -186,7 +187,7 @@ REVERTED = {
         "a request failed|not back at full size",
     ),
     "remember exclusions": (
-        (run_base, "Relocation", lambda log, _: Relocation(log)),
+        (ExcludedGpus, "__bool__", lambda self: False),
         {"cuda_error", "driver_killed"},
         "a restart uses excluded GPUs",
     ),
@@ -220,7 +221,7 @@ def test_the_simulation_finds_a_missing_safeguard(name, monkeypatch):
     replacement, faults, violation = REVERTED[name]
     monkeypatch.setattr(*replacement)
     if name == "remember exclusions":  # A restart also avoids their nodes, where it can.
-        monkeypatch.setattr(failed_nodes, "suspects_of", lambda args: [])
+        monkeypatch.setattr(failed_nodes, "suspects_of", lambda args, ledger: [])
     seeds = (seed for seed in itertools.count() if faults <= {fault.kind for fault in draw(seed).faults})
     found = (seed for seed in itertools.islice(seeds, 300) if re.search(violation, simulate(seed).violation))
     seed = next(found, None)

@@ -6,8 +6,14 @@ from types import SimpleNamespace
 import pytest
 import ray
 
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.runtime.placement import start_ray
+from trainer_hooks.cells.supervision.hardware import Slot, find_gpu
 from trainer_hooks.frameworks.restart import resize
+from trainer_hooks.frameworks.restart.excluded_gpus import ExcludedGpus
 from trainer_hooks.frameworks.seam.settings import Settings
+
+ONE_NODE = dict(num_trainer_cells=2, actor_num_nodes=1, world_size=8, data_parallel_size=4, rollout_num_gpus=8)
 
 
 def options(**changes):
@@ -57,10 +63,55 @@ def test_a_resume_waits_for_its_gpus_before_it_shrinks(free_at, cells, seconds, 
     monkeypatch.setattr(resize, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: len(slept)))
     monkeypatch.setattr(resize.GpuRequest, "granted", lambda self: free_at(len(slept)) >= len(self.group))
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    monkeypatch.setattr(ray, "available_resources", lambda: {"GPU": free_at(len(slept))})
+    monkeypatch.setattr(ray._private.state, "available_resources_per_node", lambda: {"a": {"GPU": free_at(len(slept))}})
+    monkeypatch.setattr(ray, "nodes", lambda: [])
     monkeypatch.setattr(ray.util, "placement_group", lambda bundles: requests.append(bundles) or bundles)
     monkeypatch.setattr(ray.util, "remove_placement_group", requests.remove)
-    resize.fit_to_cluster(args := options(colocate=True))
+    args = options(colocate=True)
+    resize.fit_to_cluster(args, ExcludedGpus(args, ()))
     assert (args.num_trainer_cells, args.actor_num_nodes, sum(slept), requests) == (cells, cells, seconds, [])
     assert (args.rollout_num_gpus, args.world_size, args.data_parallel_size) == (8 * cells, 8 * cells, 4 * cells)
     assert Settings(args).gpus_to_grow == (8 if cells < 4 else 0)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "changes", "faulty", "expected"),
+    [
+        (5, {}, [("0", 3)], (4, 1)),
+        (4, {}, [("0", 3)], (3, 120)),
+        (4, {}, [("rebooted", 3)], (4, 1)),
+        (4, {"on_cell_failure": "wait"}, [("0", 3)], "GPU 3 of host-0 .* 32 GPUs, and can use 24"),
+        (1, ONE_NODE, [("0", 3)], (1, 120)),
+        (1, ONE_NODE, [("0", 3), ("0", 4)], "GPU 3, 4 of host-0 .* 4 GPUs, and can use 0"),  # No server would fit.
+    ],
+)
+def test_a_restart_leaves_out_excluded_gpus_or_names_them(nodes, changes, faulty, expected, monkeypatch):
+    slept, free = [], {str(node): {"GPU": 8} for node in range(nodes)}
+    listed = [dict(NodeID=node, NodeManagerAddress=f"host-{node}", Alive=True, Resources=free[node]) for node in free]
+    monkeypatch.setattr(resize, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: len(slept)))
+    monkeypatch.setattr(resize.GpuRequest, "granted", lambda self: 8 * nodes >= len(self.group))
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "nodes", lambda: listed)
+    monkeypatch.setattr(ray._private.state, "available_resources_per_node", lambda: free)
+    monkeypatch.setattr(ray.util, "placement_group", lambda bundles: bundles)
+    monkeypatch.setattr(ray.util, "remove_placement_group", lambda group: None)
+    args = options(colocate=True, **changes)
+    if isinstance(expected, str):
+        with pytest.raises(ConfigError, match=expected):
+            resize.fit_to_cluster(args, ExcludedGpus(args, faulty))
+        assert sum(slept) == args.restart_gpu_wait
+    else:
+        resize.fit_to_cluster(args, ExcludedGpus(args, faulty))
+        assert (args.num_trainer_cells, sum(slept)) == expected
+
+
+@pytest.mark.e2e
+def test_ray_places_nothing_on_an_excluded_gpu_or_on_the_rest_of_its_servers_block():
+    start_ray(num_cpus=1, num_gpus=4, object_store_memory=100 * 2**20)
+    try:
+        args = options(**ONE_NODE, rollout_num_gpus_per_engine=2)
+        ExcludedGpus(args, [(ray.nodes()[0]["NodeID"], 1)]).reserve(2, timeout_s=120)
+        group = ray.util.placement_group([{"GPU": 1}] * 2)
+        assert sorted(ray.get([find_gpu(Slot(group, bundle)) for bundle in range(2)], timeout=120)) == [2, 3]
+    finally:
+        ray.shutdown()

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.checkpoints import recovery_interval
 from trainer_hooks.frameworks.checkpoints.recovery_interval import DAY_S, SaveCosts, SaveTimer
 
@@ -21,10 +22,44 @@ def test_an_asynchronous_save_gets_the_time_to_finish():
     assert [SaveCosts(1200.0, 10.0, write_s).best_interval(DAY_S) for write_s in (0.0, 1000.0, 5900.0)] == [1, 1, 5]
 
 
+EVENTS = {
+    "start": ("run_started", {}),
+    "step": ("committed", {}),
+    "save": ("checkpoint", {}),
+    "death": ("cell_dead", {"side": "trainer"}),
+    "stop": ("launch_ended", {"outcome": "stopped", "saved": 0}),
+    "restart": ("launch_ended", {"outcome": "restarting", "saved": 0}),
+    "loss": ("launch_ended", {"outcome": "failed", "unsaved": "no cell is left"}),
+    "finish": ("run_finished", {}),
+}
+
+
+@pytest.mark.parametrize(
+    ("story", "hours", "failures"),
+    [
+        ("", 0, 0),
+        ("start step save stop start step finish", 5, 0),
+        ("start step start step save", 3, 2),  # Both drivers were killed.
+        ("start step death loss", 3, 1),
+        ("start step save death restart start loss start", 5, 1),  # It was lucky. Failed starts lose no training.
+        ("start step death step save restart stop", 5, 0),  # The other cell could save.
+    ],
+)
+def test_the_failure_rate_counts_running_time_and_the_failures_that_lose_training(monkeypatch, story, hours, failures):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(recovery_interval, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    events = [Event(0, 3600.0 * hour, *EVENTS[word]) for hour, word in enumerate(story.split())]
+    timer = SaveTimer()
+    assert list(timer.counting_failures(events)) == events
+    clock.now = 7200.0
+    assert timer.between_failures_s == (DAY_S + 3600 * hours + 7200) / (1 + failures)
+
+
 def saved_rollouts(monkeypatch, rollouts, step_s, stall_s, script_interval=None, completes=True):
     """Return the timer of a run of two roles, and the rollouts that get a recovery save. The first one compiles kernels."""
     clock = SimpleNamespace(now=0.0)
     monkeypatch.setattr(recovery_interval, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(SaveTimer, "between_failures_s", DAY_S)
     timer, saved = SaveTimer(), []
     for rollout in range(rollouts):
         clock.now += step_s(rollout) if rollout else 5000.0

@@ -236,8 +236,7 @@ class SlotTable(Hardware):
         """Return the GPU index of a bundle, or None while a task in that bundle is still looking it up."""
         key = slot.group.id, slot.bundle, slot.node
         if key not in self._probes:
-            task = ray.remote(num_cpus=0, num_gpus=0.01, scheduling_strategy=slot.strategy)(_own_gpu)
-            self._probes[key] = task.remote()
+            self._probes[key] = find_gpu(slot)
         if not ray.wait([self._probes[key]], timeout=0)[0]:
             return None
         try:
@@ -294,6 +293,11 @@ def _locate(slots: Sequence[Slot], nodes: dict[str, str]) -> list[Slot]:
         else slot
         for slot in slots
     ]
+
+
+def find_gpu(slot: Slot) -> Any:
+    """Start a task that returns the GPU index of a slot's bundle."""
+    return ray.remote(num_cpus=0, num_gpus=0.01, scheduling_strategy=slot.strategy)(_own_gpu).remote()
 
 
 def _own_gpu() -> int:

@@ -4,6 +4,8 @@ With a step of T seconds and an interval of n, saves come every P = nT + S secon
 holds the run up. In the background, a write of W seconds adds what exceeds nT to S. Saves thus take S / P of the time. A
 failure every M seconds costs half a period and the write that was under way, so it takes (P / 2 + W) / M. The restart
 itself is left out, because it is the same for every interval.
+
+M is the run's own time between failures, as if it had begun with one day that ended in a failure.
 """
 
 from __future__ import annotations
@@ -11,8 +13,11 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from statistics import fmean
+
+from trainer_hooks.events.log import Event
 
 DAY_S = 86400.0
 #: So many of the latest steps are averaged, because responses grow longer.
@@ -55,6 +60,8 @@ class SaveTimer:
     """Times a driver's steps and saves. A launch saves after its first rollout, which shows what a save costs."""
 
     def __init__(self) -> None:
+        #: When the run would have begun if it had never paused, and its failures so far.
+        self._began, self._failures = time.monotonic(), 0
         self._rollout: int | None = None
         self._is_due = False
         self._trained_at = 0.0
@@ -64,6 +71,35 @@ class SaveTimer:
         #: By role, the shortest stall and the latest write. Longer stalls have waited for the previous write.
         self._stalls: dict[str, float] = {}
         self._writes: dict[str, float] = {}
+
+    def counting_failures(self, events: Iterable[Event]) -> Iterator[Event]:
+        """Pass on the events of an earlier log, and count its running time and the failures that saves guard against.
+
+        A launch that has trained counts unless it was stopped, or its cells outlived the failure and could save.
+        """
+        last: Event | None = None
+        has_trained = has_lost_cell = False
+        for event in events:
+            if event.kind == "run_started":
+                self._failures += has_trained  # The previous launch has logged no end.
+                has_trained = False
+            elif last is not None and last.kind != "launch_ended":
+                self._began -= max(0.0, event.time - last.time)
+            if event.kind == "committed":
+                has_trained = True
+            elif event.kind == "checkpoint" or (event.kind == "cell_dead" and event["side"] == "trainer"):
+                has_lost_cell = event.kind == "cell_dead"
+            elif event.kind in ("launch_ended", "run_finished"):
+                is_planned = event.get("outcome", "stopped") == "stopped"
+                self._failures += has_trained and not is_planned and (has_lost_cell or "unsaved" in event.fields)
+                has_trained = False
+            yield (last := event)
+        self._failures += has_trained
+
+    @property
+    def between_failures_s(self) -> float:
+        """The expected running time until the next failure."""
+        return (DAY_S + time.monotonic() - self._began) / (1 + self._failures)
 
     @property
     def costs(self) -> SaveCosts | None:
@@ -83,12 +119,12 @@ class SaveTimer:
         self._writes[role] = write_s
 
     def is_due(self, rollout: int) -> bool:
-        """Return whether to save now, for one failure a day. Each role asks after its training, and gets the same answer."""
+        """Return whether to save now. Each role asks after its training, and gets the same answer."""
         if rollout != self._rollout:
             now = time.monotonic()
             if self._rollout is not None:
                 self._steps.append(now - self._trained_at - self._stalled_s)
             self._rollout, self._trained_at, self._stalled_s = rollout, now, 0.0
-            interval = costs.best_interval(DAY_S) if (costs := self.costs) else _UNMEASURED_INTERVAL
+            interval = costs.best_interval(self.between_failures_s) if (costs := self.costs) else _UNMEASURED_INTERVAL
             self._is_due = self._last_save is None or rollout - self._last_save >= interval
         return self._is_due

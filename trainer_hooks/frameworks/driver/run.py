@@ -56,7 +56,9 @@ class Run(RunBase[TrainGroup]):
         path = Path(directory) / "events.jsonl"
         log = EventLog(path, outlast_failures=True)
         earlier = earlier_logs(path)
-        self.history = LogReplay(log.recovered, ledger=Ledger(readable_events(earlier)))
+        self.save_timer = SaveTimer()
+        counting = self.save_timer.counting_failures
+        self.history = LogReplay(counting(log.recovered), ledger=Ledger(counting(readable_events(earlier))))
         self.is_first_launch = self.history.first is None and not earlier
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
@@ -72,7 +74,6 @@ class Run(RunBase[TrainGroup]):
         #: true if the training script had requested the failed checkpoint, so that its substitute must be kept.
         self.makes_up_after: dict[int, bool] = {}
         self._recovery_problems: dict[int, str] = {}
-        self.save_timer = SaveTimer()
         self.slots: SlotTable | None = None
         self.accepted: set[tuple[int, str]] = set()
         # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.

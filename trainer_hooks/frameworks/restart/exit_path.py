@@ -35,11 +35,8 @@ _signals, _requests = contextlib.ExitStack(), contextlib.ExitStack()
 
 
 def listen_for_stops(args: Namespace) -> None:
-    """Let Ctrl-C, SIGTERM, `megatron-rollout stop` and --stop-by lead to `end_launch`. Call this in the main thread."""
+    """Let Ctrl-C, SIGTERM and `megatron-rollout stop` lead to `end_launch`. Call this in the main thread."""
     _signals.enter_context(listener.handling_signals())
-    state = RestartState.current()
-    deadline.set(stop_by := state.stop_by or view(args).stop_by)
-    replace(state, stop_by=stop_by).make_current()
     _requests.enter_context(listener.accepting_requests(args.output_dir))
     atexit.register(_requests.close)
 
@@ -52,6 +49,13 @@ def listen_for_stops(args: Namespace) -> None:
         finally:
             if threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, handler)
+
+
+def set_deadline(args: Namespace) -> None:
+    """Obey --stop-by, also in the restarts of this launch. Call this after `listen_for_stops`."""
+    state = RestartState.current()
+    deadline.set(stop_by := state.stop_by or view(args).stop_by)
+    replace(state, stop_by=stop_by).make_current()
 
 
 def end_launch(args: Namespace, error: BaseException | None, *, is_command: bool) -> None:

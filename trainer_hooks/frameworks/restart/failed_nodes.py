@@ -7,7 +7,6 @@ group itself would also apply when Ray replaces a lost node, and could then leav
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 import time
@@ -17,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.patches import Original, require
+from megatron_rollout.patches import require
 from megatron_rollout.runtime.ray_utils import ray
 from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
@@ -25,7 +24,6 @@ from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus, live_n
 from trainer_hooks.events.ledger import MEMORY_S, Ledger
 from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
-from trainer_hooks.frameworks.seam.adapter import adapter
 
 logger = logging.getLogger(__name__)
 
@@ -36,15 +34,15 @@ _SETTLE_ROUNDS = 15
 _PLACEMENT_S = 15.0
 
 
-def failed_nodes(events: Iterable[Event], now: float) -> list[str]:
+def failed_nodes(events: Iterable[Event], now: float, ledger: Ledger | None = None) -> list[str]:
     """Return the IDs of the nodes that a restart should avoid, the worst first.
 
     Nodes with a confirmed GPU fault come first. The others are ranked by the number of launches of the last day in which
     they have failed, then by the latest such launch, and then by their failures. A failure on N nodes counts 1/N for each.
     Counting launches keeps the many retries of one outage from outweighing a node that ends every launch. A node's failures
-    are forgotten once a later launch has committed a step on it, but a confirmed fault is not.
+    are forgotten once a later launch has committed a step on it, but a confirmed fault is not. `ledger` sees the events.
     """
-    ledger = Ledger()
+    ledger = ledger or Ledger()
     launch = 0
     suspicions: list[tuple[int, str, float]] = []  # The launch, the node, and its fraction of the failure.
     serving: dict[int, set[str]] = defaultdict(set)  # By launch.
@@ -97,24 +95,16 @@ def nodes_to_avoid(suspects: Sequence[str], gpus: Mapping[str, int], free: Mappi
 
 def place_beside(suspects: Sequence[str], needed: int, create: Callable[[], Any]) -> Any:
     """Return the placement group of `needed` GPUs that `create` requests, on other nodes than `suspects` if it fits."""
-    gpus = _gpus_by_node()
+    gpus = gpus_by_node()
     if not nodes_to_avoid(suspects, gpus, gpus, needed):
-        return create()
-    if "bundle_label_selector" not in inspect.signature(ray.util.placement_group).parameters:
-        logger.warning(
-            "The run may return to the nodes on which it has failed, because this Ray has no label selectors."
-        )
         return create()
     free = _settled_free_gpus(needed)
     avoided = nodes_to_avoid(suspects, gpus, free, needed)
-    blockers = [
-        ray.util.placement_group([{"GPU": free[node]}], bundle_label_selector=[{"ray.io/node-id": node}])
-        for node in avoided
-    ]
+    blockers = [reserve_on(node, free[node]) for node in avoided]
     try:
-        _await_placement(blockers)
+        await_placement(blockers)
         group = create()
-        if avoided and _await_placement([group]):
+        if avoided and await_placement([group]):
             addresses = live_nodes()
             names = ", ".join(addresses.get(node, node) for node in avoided)
             logger.warning("The run avoids the nodes on which it has failed: %s.", names)
@@ -130,7 +120,7 @@ def leave_failing_gpus(places: Iterable[Sequence[Slot]]) -> None:
     Otherwise the run goes on, because its restart would have to start on the GPUs that keep failing.
     """
     for slots in places:
-        gpus, nodes = _gpus_by_node(), list(dict.fromkeys(slot.node for slot in slots))
+        gpus, nodes = gpus_by_node(), list(dict.fromkeys(slot.node for slot in slots))
         in_use = sum(gpus.values()) - int(ray.available_resources().get("GPU", 0))
         if nodes and nodes_to_avoid(nodes, gpus, gpus, in_use) == nodes:
             raise RecoveryTimeout(
@@ -138,23 +128,34 @@ def leave_failing_gpus(places: Iterable[Sequence[Slot]]) -> None:
             )
 
 
-def _gpus_by_node() -> dict[str, int]:
+def reserve_on(node: str, gpus: int) -> Any:
+    """Request a placement group of one bundle on a node."""
+    return ray.util.placement_group([{"GPU": gpus}], bundle_label_selector=[{"ray.io/node-id": node}])
+
+
+def free_gpus() -> dict[str, int]:
+    """Return the GPUs of each node that nothing has reserved."""
+    resources = require("ray._private.state", "available_resources_per_node", reason="A restart counts the free nodes.")
+    return {node: int(amounts.get("GPU", 0)) for node, amounts in resources().items()}
+
+
+def gpus_by_node() -> dict[str, int]:
+    """Return the number of GPUs of each live node."""
     return {node["NodeID"]: int(node["Resources"].get("GPU", 0)) for node in ray.nodes() if node["Alive"]}
 
 
 def _settled_free_gpus(needed: int) -> dict[str, int]:
     """Return the free GPUs of each node, after a bounded wait for Ray to release those of the previous driver."""
-    resources = require("ray._private.state", "available_resources_per_node", reason="A restart counts the free nodes.")
     free: dict[str, int] = {}
     for _ in range(_SETTLE_ROUNDS):
-        previous, free = free, {node: int(amounts.get("GPU", 0)) for node, amounts in resources().items()}
+        previous, free = free, free_gpus()
         if free == previous and sum(free.values()) >= needed:
             break
         time.sleep(_SETTLE_S)
     return free
 
 
-def _await_placement(groups: Sequence[Any]) -> bool:
+def await_placement(groups: Sequence[Any]) -> bool:
     """Wait up to `_PLACEMENT_S`, and return whether Ray has placed all these groups."""
 
     def are_placed() -> bool:
@@ -163,20 +164,7 @@ def _await_placement(groups: Sequence[Any]) -> bool:
     return wait_until(are_placed, _PLACEMENT_S, 0.1)
 
 
-def suspects_of(args: Namespace) -> list[str]:
+def suspects_of(args: Namespace, ledger: Ledger | None = None) -> list[str]:
     """Return `failed_nodes` of the run in --output-dir, including its launches before a start-over."""
     log = Path(args.output_dir, "events.jsonl")
-    return failed_nodes(readable_events([*earlier_logs(log), log]), time.time())
-
-
-def avoid_failed_nodes(args: Namespace) -> None:
-    """If the run in --output-dir has had failures, make the framework reserve its GPUs on other nodes."""
-    if not (suspects := suspects_of(args)):
-        return
-
-    @adapter().targets.placement_group.wrapper()
-    def placement_group(original: Original, bundles: Sequence[Mapping[str, float]], **options: object) -> Any:
-        """Restart on other nodes than those that have failed."""
-        ray.get_runtime_context()  # This connects to Ray, as the original would.
-        needed = math.ceil(sum(bundle.get("GPU", 0) for bundle in bundles))
-        return place_beside(suspects, needed, lambda: original(bundles, **options))
+    return failed_nodes(readable_events([*earlier_logs(log), log]), time.time(), ledger)

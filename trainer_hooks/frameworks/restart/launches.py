@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import os
 import sys
 from argparse import Namespace
+from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from megatron_rollout.patches import Original
+from megatron_rollout.runtime.ray_utils import ray
+from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
+from trainer_hooks.frameworks.restart.excluded_gpus import ExcludedGpus
 from trainer_hooks.frameworks.restart.exit_path import end_launch
-from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes
+from trainer_hooks.frameworks.restart.failed_nodes import place_beside, suspects_of
 from trainer_hooks.frameworks.restart.relaunch import leave
 from trainer_hooks.frameworks.restart.resize import fit_to_cluster
 from trainer_hooks.frameworks.restart.start_clock import start_clock
@@ -43,19 +48,21 @@ def choose_gpus(args: Namespace, *, resumes: bool, is_command: bool) -> None:
         is_command: Whether the launcher can run this process again. Otherwise a run that shrinks could not grow back,
             and nothing may end a start that hangs.
     """
-    if is_command and (resumes or RestartState.current().is_restart):
-        fit_to_cluster(args)
-    avoid_failed_nodes(args)
-    if is_command:
-        _time_start(args.cell_start_timeout)
+    suspects = suspects_of(args, ledger := Ledger())
+    excluded = ExcludedGpus(args, ledger.excluded_gpus if is_command else ())
+    if is_command and (resumes or excluded or RestartState.current().is_restart):
+        fit_to_cluster(args, excluded)
 
-
-def _time_start(timeout_s: float) -> None:
     @adapter().targets.placement_group.wrapper()
-    def placement_group(original: Original, *given: object, **named: object) -> Any:
-        """Time the start of a launch from the moment that it has its GPUs."""
-        group = original(*given, **named)
-        start_clock.watch(group, timeout_s, _end_hung_start)
+    def placement_group(original: Original, bundles: Sequence[Mapping[str, float]], **options: object) -> Any:
+        """Start on other GPUs than those that have failed, and time the start from the moment that it has them."""
+        ray.get_runtime_context()  # This connects to Ray, as the original would.
+        needed = math.ceil(sum(bundle.get("GPU", 0) for bundle in bundles))
+        if excluded:
+            excluded.reserve(needed, args.cell_start_timeout)
+        group = place_beside(suspects, needed, lambda: original(bundles, **options))
+        if is_command:
+            start_clock.watch(group, args.cell_start_timeout, _end_hung_start)
         return group
 
 

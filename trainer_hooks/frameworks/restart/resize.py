@@ -13,13 +13,21 @@ from argparse import Namespace
 from dataclasses import dataclass
 from fractions import Fraction
 
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.placement import connected_ray
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.driver.growth import GpuRequest
+from trainer_hooks.frameworks.restart.excluded_gpus import ExcludedGpus
+from trainer_hooks.frameworks.restart.failed_nodes import free_gpus
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings, roles
 
 logger = logging.getLogger(__name__)
+
+_TOO_FEW = (
+    "the run has excluded {} for a confirmed fault. It needs at least {} GPUs, and can use {} of the others. Add a node, "
+    "or repair these GPUs and restart Ray on their node. The same command then resumes"
+)
 
 
 @dataclass(frozen=True)
@@ -86,16 +94,19 @@ def _have_own_addresses(first: int, gpus: int, node_gpus: int) -> bool:
     return fill_nodes or lie_on_the_last_node
 
 
-def fit_to_cluster(args: Namespace) -> None:
-    """Wait --restart-gpu-wait seconds for the run's GPUs, and then reduce `args` to those that are free.
+def fit_to_cluster(args: Namespace, excluded: ExcludedGpus) -> None:
+    """Wait --restart-gpu-wait seconds for the run's GPUs, and then reduce `args` to those that are free and sound.
 
     If not even the smallest size fits within --cell-start-timeout, `args` stays unchanged and the framework waits.
+
+    Raises:
+        ConfigError: It would fit only with the `excluded` GPUs.
     """
-    candidates = sizes(args)
-    if len(candidates) == 1 or args.on_cell_failure == "wait":
+    candidates = sizes(args)[: 1 if args.on_cell_failure == "wait" else None]
+    if len(candidates) == 1 and not excluded:
         return
     with connected_ray():  # Only temporarily, because the script may call `ray.init` itself.
-        size = _await_gpus(candidates, args.restart_gpu_wait, args.cell_start_timeout)
+        size = _await_gpus(candidates, excluded, args.restart_gpu_wait, args.cell_start_timeout)
     full = candidates[0]
     if size == full:
         return
@@ -117,7 +128,7 @@ def fit_to_cluster(args: Namespace) -> None:
     args.rollout_num_gpus = size.rollout_gpus
 
 
-def _await_gpus(candidates: list[Size], wait_s: float, timeout_s: float) -> Size:
+def _await_gpus(candidates: list[Size], excluded: ExcludedGpus, wait_s: float, timeout_s: float) -> Size:
     """Wait up to `wait_s` for the GPUs of the full size, and after that return the largest size that fits.
 
     If none fits within another `timeout_s`, return the full size.
@@ -125,20 +136,22 @@ def _await_gpus(candidates: list[Size], wait_s: float, timeout_s: float) -> Size
     full = candidates[0]
     began = time.monotonic()
     logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", wait_s, full.gpus)
-    request = GpuRequest(full.gpus)
+    request = GpuRequest(full.gpus + excluded.node_gpus())
     has_warned = False
     try:
         while time.monotonic() - began < wait_s + timeout_s:
             time.sleep(1.0)
             # The cluster's total would include other jobs' GPUs, and those of a dead node that Ray has not noticed yet.
-            free = ray.available_resources().get("GPU", 0)
-            if request.granted():
+            free, room = sum(free_gpus().values()), max(excluded.room().values())
+            if request.granted() or (excluded and room >= full.gpus):
                 break
             if time.monotonic() - began < wait_s:
                 continue
             for size in candidates:
-                if size.gpus <= free:
+                if size.gpus <= room:
                     return size
+            if candidates[-1].gpus <= free:
+                raise ConfigError([_TOO_FEW.format(excluded.describe(), candidates[-1].gpus, room)])
             if not has_warned:
                 has_warned = True
                 logger.warning(

@@ -1,5 +1,6 @@
 """Which errors may end a run in `world`, whose operator then repairs what is broken and runs the command again."""
 
+import math
 import re
 
 from megatron_rollout.config.flags import ConfigError
@@ -23,6 +24,8 @@ def may_end_with(world, error):
     if isinstance(error, SystemExit) and "the same exception" in str(error):
         world.counts["runs that repeated an exception"] += 1
         return world.recovery.has_repeated_an_exception() and world._repair()
+    if isinstance(error, ConfigError) and "has excluded GPU" in str(error):
+        return _replace_excluded_gpus(world)
     if isinstance(error, ConfigError | SystemExit):
         world.counts["runs that the launcher has ended"] += isinstance(error, SystemExit)
         has_no_log = storage.newest is None and (storage.has("log_full") or storage.has("log_unsynced"))
@@ -35,3 +38,14 @@ def may_end_with(world, error):
     if "did not accept" in str(error):
         return world.rules.explains_rejection() and world._repair()
     return isinstance(error, InjectedError)
+
+
+def _replace_excluded_gpus(world):
+    """Return whether the other nodes could not carry one cell and one server, and add the nodes that the run lacks."""
+    plan, nodes = world.full_plan, len(world.rules.nodes_without_exclusions())
+    world.counts["runs that ended for excluded GPUs"] += 1
+    full = math.ceil(plan.gpus / plan.gpus_per_node)
+    for _ in range(full - nodes):
+        world.cluster.add_node()
+    least = plan.nodes_per_cell + (plan.servers > 0 and not plan.options["colocate"])
+    return nodes < (full if plan.options["on_cell_failure"] == "wait" else least)

@@ -1,12 +1,15 @@
 """The launcher's steps around the training script. `compare_recovery.py` also runs them on the last release."""
 
 from argparse import Namespace
+from dataclasses import replace
 
+from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.frameworks.batches import loss_inputs
 from trainer_hooks.frameworks.checkpoints import restart_state, resume
 from trainer_hooks.frameworks.driver import cell_group, run
 from trainer_hooks.frameworks.driver.growth import MoreGpus
-from trainer_hooks.frameworks.restart import failed_nodes, relaunch, start_clock
+from trainer_hooks.frameworks.restart import failed_nodes, relaunch, resize, start_clock
+from trainer_hooks.frameworks.restart.excluded_gpus import ExcludedGpus
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
@@ -26,11 +29,31 @@ def forget_process():
     start_clock.start_clock.reset()
 
 
-def reserve_gpus(args, gpus, create, end_launch):
-    """Return the framework's placement group, which `create` requests. `end_launch` gets the error of a hung start."""
-    group = failed_nodes.place_beside(failed_nodes.suspects_of(args), gpus, create)
+def reserve_gpus(args, plan, create, end_launch):
+    """Return the plan of this launch and the framework's placement group, which `create` requests for a number of GPUs.
+
+    The launch is smaller than `plan` if GPUs are excluded. `end_launch` gets the error of a hung start.
+    """
+    suspects = failed_nodes.suspects_of(args, ledger := Ledger())
+    if excluded := ExcludedGpus(args, ledger.excluded_gpus):
+        plan = _fitted(args, plan, excluded)
+        excluded.reserve(plan.gpus, args.cell_start_timeout)
+    group = failed_nodes.place_beside(suspects, plan.gpus, lambda: create(plan.gpus))
     start_clock.start_clock.watch(group, args.cell_start_timeout, end_launch)
-    return group
+    return plan, group
+
+
+def _fitted(args, plan, excluded):
+    layout = dict(rollout_num_gpus=plan.servers, num_gpus_per_node=plan.gpus_per_node, world_size=plan.gpus)
+    fitted = Namespace(**vars(args) | layout | dict(debug_train_only=not plan.servers, restart_gpu_wait=120))
+    resize.fit_to_cluster(fitted, excluded)
+    for name in ("num_trainer_cells", "actor_num_nodes", "actor_num_gpus_per_node", "data_parallel_size"):
+        setattr(args, name, getattr(fitted, name))
+    cells, servers = fitted.num_trainer_cells, fitted.rollout_num_gpus
+    if (cells, servers) == (plan.cells, plan.servers):
+        return plan
+    servers = min(servers, cells) if plan.options["colocate"] else servers
+    return replace(plan, cells=cells, servers=servers, step_s=plan.step_s * plan.cells / cells)
 
 
 def stored(batch):

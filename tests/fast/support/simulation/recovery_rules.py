@@ -40,7 +40,6 @@ class RecoveryRules:
 
     def __init__(self, world):
         self.world = world
-        self.plan = world.plan
         self._versions_sent = 0
         self._fault_ends = math.inf
         self._period_s = 0.0
@@ -50,6 +49,10 @@ class RecoveryRules:
         self._has_committed = False
         self.note_operator()
         self.note_driver(resumes=False)
+
+    @property
+    def plan(self):
+        return self.world.plan
 
     def _violate_if(self, broken, text):
         self.world.violate_if(broken, text)
@@ -133,7 +136,9 @@ class RecoveryRules:
         self.check_return()
         owner = event.get("side"), event.get("cell")
         if event.kind in ("cell_dead", "cell_given_up") and event["side"] == "trainer":
-            self._down_since.setdefault(event["cell"], kernel.now())
+            # The event of a stalled cell follows its death only after the wait for its stacks.
+            cells = self.world.group.cells.cells if self.world.group and event.kind == "cell_dead" else None
+            self._down_since.setdefault(event["cell"], cells[event["cell"]].died_at if cells else kernel.now())
         if event.kind == "cell_dead" and event["side"] == "trainer":
             self.note_failure(owner, in_outage=UNREADABLE_MODEL in event["detail"])
             self.errors_in_batch[event["cell"]] += event["cause"] in ("exception", "non_finite_gradients")

@@ -39,7 +39,6 @@ class Rules:
 
     def __init__(self, world):
         self.world = world
-        self.plan = world.plan
         self.throughput = None
         self._link_memory_s = self.plan.stretch * _LINK_MEMORY_S
         #: A process that takes longer to exit may outlast --cell-start-timeout.
@@ -50,6 +49,10 @@ class Rules:
         self._trained = []
         self._shares = ()
         self.note_driver()
+
+    @property
+    def plan(self):
+        return self.world.plan
 
     def _violate_if(self, broken, text):
         self.world.violate_if(broken, text)
@@ -236,6 +239,14 @@ class Rules:
         else:
             self._violate_if(not all(faulty), f"sound GPUs are excluded without a proof: {event['cause']}")
 
+    def check_placement(self, gpus):
+        self._violate_if(gpus & self._excluded, "a restart uses excluded GPUs")
+        self.world.stalls.note_placement(gpus)
+
+    def nodes_without_exclusions(self):
+        nodes = [node for node in self.world.cluster.machines if node.is_up]
+        return [node for node in nodes if not any(map(node.was_faulty, range(node.gpus)))]
+
     # Each GPU has one user.
 
     def check_gpu_is_free(self, worker):
@@ -245,15 +256,6 @@ class Rules:
         known = [one for one in others if one.actor is not None and one.actor.is_identified and not one.was_unreachable]
         holders = [one for one in known if one.actor.cells is not None and one.exit_s < self._stuck_s]
         self._violate_if(holders, "a rank starts on a GPU that the previous one still holds")
-        if (
-            (worker.node.id, worker.gpu) in self._excluded
-            and world.phase == "start"
-            and not worker.actor.args.trainer_cell.is_replacement
-        ):
-            table = self._run().slots
-            cells = [table.of_cell(cell) for cell in range(self.plan.cells)]
-            sound = any(self._excluded.isdisjoint((slot.node, slot.gpu) for slot in slots) for slots in cells)
-            self._violate_if(sound, "a restart uses excluded GPUs")
         colocated = self.plan.options["colocate"] and not world.trainer_has_gpus
         self._violate_if(colocated, "a rank starts while the colocated servers hold its GPU")
 
@@ -293,6 +295,9 @@ class Rules:
         """Return whether every cell and server works, except those that have no sound hardware to go to."""
         world = self.world
         cells = world.group.cells
+        sound_gpus = sum(node.gpus for node in self.nodes_without_exclusions())
+        if self.plan is not world.full_plan and sound_gpus >= world.full_plan.gpus:
+            return False
         has_no_spare = self.plan.watched_s and not (self.plan.spare_nodes or self.plan.cause)
         members = {cell.index for cell in cells.members if cell.alive}
         missing = [index for index in cells.cells if index not in members and not self._is_stranded(index)]

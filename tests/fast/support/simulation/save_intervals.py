@@ -6,14 +6,18 @@ checkpoints gives the expected progress between two failures, without the noise 
 """
 
 import math
+import random
 import tempfile
 from dataclasses import dataclass
+from types import SimpleNamespace
 from unittest import mock
 
 from simulation import kernel, patching, ranks
 from simulation.defaults import readme_options
 from simulation.plan import RARE_HEARTBEATS, Plan
 from simulation.world import World
+from trainer_hooks.events.log import Event
+from trainer_hooks.frameworks.checkpoints import recovery_interval
 
 GENERATE_S, TRAIN_S, START_S = 600.0, 600.0, 600.0
 #: The copy to host memory, with which every save begins.
@@ -101,6 +105,31 @@ def simulate_interval(interval, write_s, async_save):
             world.storage.close_all()
     assert error is None and world.finished and world.counts["drivers"] == 2, error or world.counts
     return Timeline(interval, world.completed, world.costs)
+
+
+def lost_share(timer_class, between_failures_s, seed, days=14.0, step_s=600.0, save_s=110.0):
+    """Return the fraction of a run's time that goes to saves, restarts and repeated rollouts, with failures at random.
+
+    This is a model of the loop around the product's timer. Each failure kills the driver, so the log shows no end.
+    """
+    rng, clock, events = random.Random(seed), SimpleNamespace(now=0.0), []
+    saved = trained = 0
+    with mock.patch.object(recovery_interval, "time", SimpleNamespace(monotonic=lambda: clock.now)):
+        while clock.now < (end := days * recovery_interval.DAY_S):
+            fails_at = min(end, clock.now + rng.expovariate(1 / between_failures_s))
+            timer, trained = timer_class(), saved
+            events = [*timer.counting_failures(events), Event(0, clock.now, "run_started", {})]
+            while clock.now + step_s <= fails_at:
+                clock.now += step_s
+                trained += 1
+                events.append(Event(0, clock.now, "committed", {}))
+                if timer.is_due(trained):
+                    clock.now += save_s
+                    timer.note_stall(trained, save_s)
+                    timer.note_save("actor", save_s, 0.0)
+                    saved = trained if clock.now <= fails_at else saved
+            ended_at, clock.now = max(fails_at, clock.now) if fails_at < end else clock.now, fails_at + START_S
+    return 1 - trained * step_s / ended_at
 
 
 def compare_intervals(write_s, async_save, between_failures_s, usual=20):

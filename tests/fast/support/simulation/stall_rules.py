@@ -28,7 +28,7 @@ class _Stall:
     """The restarts and hangs since the last training step that the cells have committed."""
 
     began: float
-    #: The drivers that have run.
+    #: The drivers that have run, without those that have repeated a placement although the run had a better one.
     drivers: int
     #: The longest attempt at a step that has hung.
     hung_attempt_s: float = 0.0
@@ -53,17 +53,30 @@ class StallRules:
 
     def __init__(self, world):
         self._world = world
-        self._plan = world.plan
         self.longest_s = 0.0
         self._stall = _Stall(began=0.0, drivers=0)
         self._driver_has_saved = False
         self._attempt_began = 0.0
         self._is_cell_out_of_restarts = False
         self._restarts_after_waits = 0
+        #: The GPUs of each launch since the last commit or fault.
+        self._placements = set()
+
+    @property
+    def _plan(self):
+        return self._world.plan
 
     def note_driver(self):
         self._stall.drivers += 1
         self._driver_has_saved = self._is_cell_out_of_restarts = self._stall.has_hung_save = False
+
+    def note_fault(self):
+        self._placements.clear()
+
+    def note_placement(self, gpus):
+        """A launch gets no time of its own on GPUs that have just failed, if sound nodes could carry the run."""
+        self._stall.drivers -= gpus in self._placements and self._world.has_enough_sound_nodes()
+        self._placements.add(gpus)
 
     def note_restart(self):
         self._restarts_after_waits += self._is_cell_out_of_restarts
@@ -144,6 +157,7 @@ class StallRules:
         is_too_long = has_faults and stall_s > sum(waits_s.values())
         self._world.violate_if(is_too_long, f"the run commits no step for {stall_s:.0f} s, and may wait {waits_s}")
         self._stall = _Stall(began=kernel.now(), drivers=1)
+        self._placements.clear()
 
     def check_last_resort(self, error):
         """The last resort needs a lasting fault, and must not lose a trained rollout that the cells could have saved."""

@@ -65,7 +65,8 @@ class Outcome:
 
 class World:
     def __init__(self, seed, root, plan=None):
-        self.plan = plan = plan or draw(seed)
+        #: The schedule, and the same with the cells and servers of the current launch.
+        self.full_plan = self.plan = plan = plan or draw(seed)
         self._seed = seed
         self.recovery = RecoveryRules(self)
         self.rules = Rules(self)
@@ -163,6 +164,7 @@ class World:
 
     def _launcher(self):
         self.counts["drivers"] += 1
+        self.plan = self.full_plan
         self.rules.note_driver()
         self.stalls.note_driver()
         launcher.forget_process()
@@ -252,8 +254,8 @@ class World:
 
     def _script(self, args):
         """Do what slime's train.py or train_async.py does, until a calm day has passed at full size."""
-        plan = self.plan
         group, manager, rollout = self._start(args)
+        plan = self.plan
         generation = None
         while True:
             self._update(group, manager)
@@ -313,13 +315,15 @@ class World:
         self.stalls.excuse(min(planned_s, kernel.now() - began))
 
     def _start(self, args):
-        plan = self.plan
         drivers = self.counts["drivers"]
         choice = random.Random(f"placement {self._seed} {drivers}") if drivers > 1 else None  # At first, all are alike.
-        create = partial(self.cluster.reserve_for_framework, plan.gpus, choice)
-        placement = launcher.reserve_gpus(args, plan.gpus, create, partial(self._end_hung_start, args))
+        create = partial(self.cluster.reserve_for_framework, rng=choice)
+        plan, placement = launcher.reserve_gpus(args, self.plan, create, partial(self._end_hung_start, args))
+        self.plan = plan
+        self.counts["launches on fewer GPUs"] += plan is not self.full_plan
         while len(placement.places) < plan.gpus:
             kernel.sleep(10.0)
+        self.rules.check_placement(frozenset((node.id, gpu) for node, gpu in placement.places.values()))
         if self.has_busy_port:
             self.has_busy_port = False
             raise RayActorError(None, "OSError: [Errno 98] Address already in use", actor_init_failed=True)
@@ -411,11 +415,12 @@ class World:
             self.rules.watch(fault)
 
     def _inject(self, fault):
+        self.stalls.note_fault()
         faults.inject(self, fault)
 
     def _spares_after(self, fault):
         """Return how many nodes join after a fault. Unless it breaks hardware, the run must do with those it has."""
-        plan = self.plan
+        plan = self.full_plan
         if fault.kind in LASTING and not plan.watched_s:
             return plan.nodes_per_cell * (2 * plan.cells + plan.servers)
         if fault.kind in BROKEN_GPU and plan.replaces_gpus:
@@ -488,4 +493,4 @@ def simulate(seed, show=None, plan=None):
     )
     world.counts["steps that started over"] += sum("starting over" in str(event.get("votes")) for event in events)
     figures = world.kernel.now, world.counts, world.rules.throughput, world.stalls.longest_s
-    return Outcome(seed, violation, digest, world.plan.cells, *figures)
+    return Outcome(seed, violation, digest, world.full_plan.cells, *figures)

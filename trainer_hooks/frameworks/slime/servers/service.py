@@ -43,6 +43,8 @@ from trainer_hooks.frameworks.slime.servers.supervisor import ServerSupervisor, 
 
 logger = logging.getLogger(__name__)
 
+#: How long all servers may lack GPUs in a run that can restart. A restart can do with fewer, or else waits on.
+_GPU_WAIT_S = 900.0
 #: The longest time in seconds between two supervision rounds, and between two checks of whether a held request may go
 #: on.
 _ROUND_S = 0.1
@@ -130,6 +132,7 @@ class ServerService:
             self._start_timeout_s,
             time.monotonic,
             silence_s=silence_s,
+            gpu_wait_s=_GPU_WAIT_S if view(args).save else math.inf,
             memory_limit=command_limit(args) if any(colocated) else None,
         )
 

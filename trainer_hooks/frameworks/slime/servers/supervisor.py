@@ -94,6 +94,7 @@ class ServerSupervisor:
         clock: Callable[[], float],
         *,
         silence_s: float = SILENCE_S,
+        gpu_wait_s: float = math.inf,
         memory_limit: AdaptiveTimeout | None = None,
     ) -> None:
         self.servers = [SupervisedServer(number, is_colocated) for number, is_colocated in enumerate(colocated)]
@@ -112,6 +113,7 @@ class ServerSupervisor:
         self._launcher = launcher
         self._restarts = restarts
         self._start_timeout_s = start_timeout_s
+        self._gpu_wait_s = min(gpu_wait_s, start_timeout_s)
         self._silence_s = silence_s
         self._clock = clock
         self._non_finite = BrokenWeights()
@@ -251,8 +253,8 @@ class ServerSupervisor:
         all_keep_failing = placed and all(server.give_ups > 1 for server in placed)
         if all_keep_failing and self._clock() > self._had_server_at + limit_s:
             return f"no rollout server came back within {limit_s:g} s (twice --cell-start-timeout){self._last_cause}"
-        if self._clock() > self._had_gpus_at + self._start_timeout_s:
-            return f"no rollout server has had GPUs for {self._start_timeout_s:g} s (--cell-start-timeout)"
+        if self._clock() > self._had_gpus_at + self._gpu_wait_s:
+            return f"no rollout server has had GPUs for {self._gpu_wait_s:g} s"
         return ""
 
     @property
