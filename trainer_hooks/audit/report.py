@@ -19,6 +19,7 @@ _RULES = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, Ahe
 
 #: What a clean audit does not show, by the count that calls for the note.
 _NOTES = {
+    "data_changed": "the training data has changed since a checkpoint, and the events `data_changed` say how",
     "inexact": "some steps ran with fewer cells or other shards, so the run is not bitwise reproducible",
     "steps of the framework": "the framework itself took the steps. The log shows that each rollout was trained once, and "
     "from which checkpoint. It cannot show which cell trained a sample, or that the cells' weights agree",

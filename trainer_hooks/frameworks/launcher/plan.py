@@ -29,6 +29,7 @@ from trainer_hooks.frameworks.options.lean_steps import (
 )
 from trainer_hooks.frameworks.options.reference_updates import choose_reference
 from trainer_hooks.frameworks.options.rules import ROLLOUTS
+from trainer_hooks.frameworks.rollouts.prompt_data import check_prompt_data
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.samples.zero_advantages import SKIP
@@ -52,10 +53,14 @@ class Plan:
     def loads(self, args: Namespace, start: Start) -> None:
         """Record what the launch loads, which `describe` needs. Raise ConfigError if the command cannot have meant that."""
         check_origin(args, start)
-        self._start, self._changes, self._rate = start, [], ""
+        self._start, self._changes, self._rate, self._data = start, [], "", ""
         if _has_cells(args):
             self._changes, self._rate = changed_options(start.roles), next_rate(start)
             check_finished(args, start, self._changes)
+            if data_change := check_prompt_data(args, start):
+                self._data = data_change.describe()
+            elif data_change is None and any(change.startswith("--prompt-data ") for change in self._changes):
+                self._data = "The new dataset goes on at the old one's position"
         elif not view(args).debug_rollout_only:
             next_rate(start)  # Only for its check: without cells, Megatron rejects most changes of the schedule.
         if not view(args).debug_rollout_only:
@@ -70,12 +75,8 @@ class Plan:
         has_cells = _has_cells(args)
         yield "Run", _run(args, start, has_cells)
         yield "Loads", "; for the critic, ".join(map(_loads, start.roles.values()))
-        if self._changes:
-            has_new_data = any(change.startswith("--prompt-data ") for change in self._changes)
-            yield (
-                "Changes",
-                ", ".join(self._changes) + ". The new dataset goes on at the old one's position" * has_new_data,
-            )
+        if changes := ". ".join(filter(None, (", ".join(self._changes), self._data))):
+            yield "Changes", changes
         if self._rate:
             yield "Next learning rate", self._rate
         yield "Trains", _trains(args, start, has_cells)

@@ -40,6 +40,7 @@ from trainer_hooks.frameworks.miles.targets import MilesTargets
 from trainer_hooks.frameworks.miles.workers import POLL_S, Handle, Pool, watched
 from trainer_hooks.frameworks.restart.failed_nodes import leave_failing_gpus
 from trainer_hooks.frameworks.restart.launches import end_before_teardown
+from trainer_hooks.frameworks.rollouts.prompt_data import log_prompt_data
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.listener import listener
@@ -105,7 +106,7 @@ class ExecutorHandle(Handle):
         self._args = args
 
     async def init(self) -> None:
-        await self.handle.init()
+        await self.handle.init_with_digest(self._args)
         await self.handle.keep_batches(self._args)
 
     async def end_start(self) -> None:
@@ -120,6 +121,8 @@ class ExecutorHandle(Handle):
         require_time(actor.args, actor.next_rollout, is_start=True)
 
     async def get(self, rollout_id: int) -> object:
+        if self._is_first:
+            log_prompt_data(self._args, _roles()[0].run.log, await watched(self.handle.report_data()))
         await self.end_start()
         batch, means = await self._generate(rollout_id, False, self._get_with_position(rollout_id))
         batches[rollout_id] = {"samples": sample_ids(rollout_id, range(len(batch.sample_indices or ()))), **means}

@@ -13,15 +13,18 @@ from pathlib import Path
 from miles.ray.rollout.rollout_executor import RolloutExecutor, compute_rollout_checkpoint_dir
 
 from megatron_rollout.patches import Original
+from trainer_hooks.arguments import START_ANEW
 from trainer_hooks.frameworks.batches.stored_batch import driver_columns
 from trainer_hooks.frameworks.checkpoints.directories import position_file
 from trainer_hooks.frameworks.miles.hooks import take_report
 from trainer_hooks.frameworks.miles.specs import change_specs
 from trainer_hooks.frameworks.miles.store import store
 from trainer_hooks.frameworks.miles.targets import MilesTargets
+from trainer_hooks.frameworks.rollouts.prompt_data import DataReport, PromptCheck
 from trainer_hooks.frameworks.seam.protocols import Batch
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.migrations.position_folders import FLAT_POSITIONS, copy_into_folder, flat_position
+from trainer_hooks.runs.data_change import DataChange
 
 
 def load_former_positions(args: Namespace) -> None:
@@ -36,6 +39,28 @@ class RolloutExecutorWithPositions(RolloutExecutor):
 
     #: The call that returns the driver's part of the last batch, until it has been made.
     _unstored: list[Callable[[], Batch]]
+    #: Only a run with an event log has this.
+    _prompts: PromptCheck | None = None
+
+    async def init_with_digest(self, options: Namespace) -> None:
+        """Call Miles' `init`, which builds the data source."""
+        self._prompts = PromptCheck(options)
+        with self._prompts.reading():
+            await self.init()
+        self._prompts.compare(self.data_source)
+
+    def _load_data_source(self, directory: Path) -> bool:
+        """Return whether the data starts anew, in which case Miles drops the samples that it has drawn."""
+        load = functools.partial(RolloutExecutor._load_data_source, self, directory)
+        if self._prompts is None:
+            return bool(load())
+        if self._prompts.load(self.data_source, load):  # Miles itself compares the files of a mix.
+            self._prompts.change = DataChange(["--rollout-data-yaml-config gave another mix"], START_ANEW)
+        return self._prompts.change.starts_anew
+
+    async def report_data(self) -> DataReport:
+        assert self._prompts is not None
+        return self._prompts.identity, self._prompts.change
 
     async def keep_batches(self, options: Namespace) -> None:
         """Make each `get` leave its batch for `store_batch`. For our cells, it stays whole, as any of them may die."""

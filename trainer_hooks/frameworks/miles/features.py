@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from miles.utils.megatron_args_utils import compute_megatron_world_size_except_dp
 
+from trainer_hooks.arguments import START_ANEW
 from trainer_hooks.frameworks.miles.rules import MILES_CELLS
 from trainer_hooks.frameworks.options.args import raise_if, wants_megatron
 from trainer_hooks.frameworks.options.rules import CELLS, LOW_MEMORY, rule_problems
@@ -36,6 +37,9 @@ def select_features(args: Namespace, has_our_cells: bool) -> None:
         args.log_probs_backend = "fused" if args.log_probs_backend == "torch" else args.log_probs_backend
     if wants_megatron(args) and args.update_weight_transfer_mode == "p2p" and not args.colocate:
         args.update_weight_transfer_mode = "broadcast"  # A peer-to-peer update writes into SGLang's memory.
+    if args.num_trainer_cells is not None:  # Miles' own option would cover only a mix of datasets.
+        args.on_data_change = args.on_data_change or (START_ANEW if args.rollout_data_reset_on_load else None)
+        args.rollout_data_reset_on_load = args.on_data_change == START_ANEW
     given = list(args.ft_components or _OF_SERVERS) if args.use_fault_tolerance else []
     components = dict.fromkeys(given)
     if has_our_cells:

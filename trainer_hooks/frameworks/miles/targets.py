@@ -53,6 +53,8 @@ class MilesTargets(Targets):
     create_executor = Target("miles.ray.specs.rollout", "RolloutExecutorSpec.create", _CELLS)
     save_position = Target("miles.ray.rollout.rollout_executor", "RolloutExecutor.save(rollout_id)", _CELLS)
     convert_samples = Target("miles.ray.rollout.rollout_executor", "convert_samples_to_train_data", _CELLS)
+    load_position = Target("miles.ray.rollout.rollout_executor", "RolloutExecutor._load_data_source(directory)", _CELLS)
+    read_rows = Target("miles.utils.data", "read_file(path)", _CELLS)
     kill_rank = Target("miles.ray.train.cell", "_kill_worker(handle)", _CELLS)
     call_worker = Target(_MANAGER, "_RayWorkerProcess.call_without_result", Feature.ADMIN_TOKEN)
     fail_trainer = Target("miles.ray.train.group", "TrainerController._make_all_cells_failed_error(cause)", _CELLS)

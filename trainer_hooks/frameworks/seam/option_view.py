@@ -145,6 +145,7 @@ class Options:
     rollout_num_gpus: Any
     rollout_num_gpus_per_engine: Any
     rollout_sample_filter_path: Any
+    rollout_seed: Any
     rollout_shuffle: Any
     rollout_submission_granularity: Any
     rollout_temperature: Any
@@ -214,6 +215,7 @@ class Options:
     no_rollout_drafts: Any
     no_warm_spares: Any
     num_trainer_cells: Any
+    on_data_change: Any
     output_dir: Any
     recovery_save_interval: Any
     recovery_timeout: Any

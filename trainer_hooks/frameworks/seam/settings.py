@@ -118,6 +118,8 @@ class Settings:
     parsed_options: Mapping[str, Mapping[str, Any]] = {}
     #: The command line's --save, where the dataset position goes even if the roles have their own.
     position_directory = ""
+    #: With the framework's own data source, what `rollouts/prompt_data.py` passes on to the rollout manager.
+    prompt_data: Mapping[str, Any] = {}
     #: What is saved in each dump of a rollout, as in `rollouts/run_settings.py`.
     recorded_options: dict[str, list[str]] | None = None
     #: The GB of host memory from which a node's ranks keep their pinned buffers between offloads.

@@ -106,6 +106,9 @@ class Targets:
     # The driver
     placement_group: Target
 
+    # The rollout manager
+    read_rows: Target
+
     # A train actor
     setup_model: Target
     #: The loads of the trained model, and of the reference model and the teacher.

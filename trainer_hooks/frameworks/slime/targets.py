@@ -140,6 +140,7 @@ class SlimeTargets(Targets):
     save_position = Target(_ROLLOUT, "RolloutManager.save(rollout_id)", CELLS)
     asks_for_versions = Target(_ROLLOUT, "fully_async_metrics_enabled", CELLS)
     live_servers = Target(_GENERATION, "get_live_router_workers(router_url)", CELLS)
+    read_rows = Target("slime.utils.data", "read_file(path)", CELLS)
     source_state = Target("slime.data.data_source", "RolloutDataSource.state_dict", Feature.OPEN_SAMPLES, AHEAD)
     generate_async_group = Target("slime.rollout.fully_async_rollout", "generate_and_rm_group(args, group)")
     discard_group = Target("slime.rollout.fully_async_rollout", "discard_rollout_group(group)", Feature.OPEN_SAMPLES)

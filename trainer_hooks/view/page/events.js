@@ -48,6 +48,7 @@ const tell = {
   checkpoint_failed: e => [`checkpoint ${e.checkpoint} failed: ${e.cause}`, "warn"],
   restored: e => [`run returned to ${e.checkpoint ?? "its initial weights"}`
     + (e.lost_rollouts.length ? `; rollouts ${e.lost_rollouts.join(", ")} are generated again` : ""), "warn"],
+  data_changed: e => [`the data has changed, and ${e.starts_anew ? "starts anew" : "keeps its position"}: ${e.changes.join(", ")}`, "warn"],
   straggler: e => [`${who(e)} is a straggler at ${Math.round(100 * e.speed)}% of the median throughput: ${e.gpus}`, "warn"],
   gpus_excluded: e => [`GPUs of ${who(e)} were excluded: ${e.gpus} (${e.cause})`, "bad"],
   fault_injected: e => [`a fault was injected: ${e.fault}`, "warn"],

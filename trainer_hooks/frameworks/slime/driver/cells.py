@@ -6,11 +6,14 @@ import copy
 from argparse import Namespace
 from typing import Any
 
+import ray
 from ray.actor import ActorHandle
 from slime.ray import actor_group
 
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
+from trainer_hooks.frameworks.rollouts.prompt_data import log_prompt_data
 from trainer_hooks.frameworks.seam.protocols import Batch, BuildDpSchedule, Placement
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.frameworks.slime.driver.sender import DiskUpdate, SlimeSender
 from trainer_hooks.frameworks.slime.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.slime.driver.weight_update import Sender
@@ -30,6 +33,13 @@ class SlimeCells(UpdatingCells):
         self.groups: dict[int, actor_group.RayTrainGroup] = {}
         if args.update_weight_transport == "disk":
             self._update_class = DiskUpdate
+
+    def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
+        starts = super().create(rollout_manager)
+        if self.role == "actor" and Settings(self.args).prompt_data:
+            report = ray.get(self._manager.report_data.remote(), timeout=self.args.cell_start_timeout)
+            log_prompt_data(self.args, self.run.log, report)
+        return starts
 
     def _sender(self) -> Sender:
         return SlimeSender(self, self.groups)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from slime.utils.http_utils import get
@@ -12,6 +13,7 @@ from slime.utils.http_utils import get
 from megatron_rollout.patches import Original, patch
 from trainer_hooks.frameworks.driver.actor_start import use_engine_spares
 from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.rollouts.prompt_data import DataReport, PromptCheck
 from trainer_hooks.frameworks.slime.rollouts.batches import unsplit
 from trainer_hooks.frameworks.slime.rollouts.known_experts import drop_known_experts
 from trainer_hooks.frameworks.slime.rollouts.request_migration import RequestMigration
@@ -33,7 +35,10 @@ class CellManager(SupervisingManager):
             drop_known_experts(args)
             migration.install()
         use_engine_spares(SlimeTargets.start_engines.module, args)
-        super().__init__(args, *more, **named)
+        self._prompts = PromptCheck(args)
+        with self._prompts.reading():
+            super().__init__(args, *more, **named)
+        self._prompts.compare(self.data_source)
         _stop_aborting_dead_servers(self._service)
         if migrates:
             migration.keep_saving(self._service.stopped)
@@ -48,6 +53,12 @@ class CellManager(SupervisingManager):
         if "fully_async" in self.args.rollout_function_path:  # slime's metrics of staleness need this.
             self.weight_version = self._service.version or None
         return super()._get_rollout_data(rollout_id)
+
+    def load(self, rollout_id: int | None = None) -> None:
+        self._prompts.load(self.data_source, partial(super().load, rollout_id))  # type: ignore[misc]
+
+    def report_data(self) -> DataReport:
+        return self._prompts.identity, self._prompts.change
 
     def save(self, rollout_id: int) -> None:
         """Do not wait for the running requests, as slime would. The position was saved when the rollout ended."""
