@@ -97,6 +97,13 @@ class Experiment:
         with self.launched(more, status):
             pass
 
+    def launch_alone(self, more, status=0):
+        """Run the script without the plugin, which has no options of our engine."""
+        command = [sys.executable, *self._command[3:], *more.split()]
+        with self.log.open("w") as output:
+            ended = subprocess.run(command, env=self._environment, stdout=output, stderr=output, timeout=LIMIT_S)
+        assert ended.returncode == status, self.log.read_text()[-6000:]
+
     def until(self, condition):
         wait_until(condition, self.driver, self.log, time.monotonic() + LIMIT_S)
 

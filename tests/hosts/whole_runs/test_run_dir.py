@@ -1,10 +1,13 @@
 """One --run-dir carries an experiment of the framework's own script through its life."""
 
 import itertools
+import re
 import resource
 import shutil
 import signal
 import subprocess
+from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -17,6 +20,7 @@ from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.frameworks.checkpoints.identity import saved_options
+from trainer_hooks.runs import live_runs
 from trainer_hooks.runs.folders import completed, tracked
 
 pytestmark = pytest.mark.timeout(4 * LIMIT_S)
@@ -38,6 +42,15 @@ def experiment(tmp_path_factory):
             )
 
 
+def processes_of(run):
+    """Return the processes by which a launch script or the installer would notice a run."""
+    runs_of = live_runs._runs_of
+    with mock.patch.object(
+        live_runs, "_runs_of", lambda pid: (pair for pair in runs_of(pid) if pair[0] == str(run.run))
+    ):
+        return list(map(psutil.Process, live_runs.live_runs().get(str(run.run), [])))
+
+
 @(pytest.mark.slow if IS_MILES else pytest.mark.contract)  # There, each of its launches takes twice as long.
 def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(experiment, reference):
     kl = f"--use-kl-loss --kl-loss-coef 0 --ref-load {reference}" if FRAMEWORK == "slime" else "--use-kl-loss"
@@ -48,6 +61,11 @@ def test_a_start_a_stop_a_new_rate_a_failing_reward_more_rollouts_and_an_export(
     with run.held_in(2) as wait, run.launched("", STOPPED):
         wait()
         assert sorted(dict(completed(run.saves))) == [0], "the first rollout measures the cost of a save"
+        commands = str([process.cmdline() for process in processes_of(run)])
+        assert "megatron_rollout.serve" in commands and "default_worker.py" in commands
+        assert any(f"{run.run}/events.jsonl" in str(process.open_files()) for process in processes_of(run)), (
+            "the driver"
+        )
         run.stop()
     assert run.plan()["Lean steps"].startswith("on") and (run.plan()["Low-memory logprobs"] == "on") == (
         FRAMEWORK == "slime"
@@ -122,6 +140,21 @@ def test_a_stop_and_a_resume_give_the_weights_of_an_uninterrupted_run(experiment
     run.check_nothing_is_lost(5)
     for suffix in ("", "_critic") if estimator else ("",):
         assert differing(f"{uninterrupted(estimator)}{suffix}", f"{run.saves}{suffix}", 5) == []
+
+
+@pytest.mark.slow
+def test_after_leaving_the_plugin_the_script_resumes_itself_and_a_new_run_continues_it(experiment):
+    recipe = (Path(__file__).parents[3] / "docs/checkpoints.md").read_text().partition("### Leave the plugin")[2]
+    run, back = (experiment(TRAIN_ONLY, "--lr-decay-style cosine --num-rollout 4") for _ in range(2))
+    leave, come_back = (re.search(rf"`(--{flag} DIR[^`]+)`", recipe)[1] for flag in ("load", "from"))
+    (run.folder / "raise-1").touch()
+    run.launch("", status=1)
+    (run.folder / "raise-1").rename(run.folder / "raise-3")
+    options = f"--save {run.folder}/scripts-own --save-interval 1 {leave.replace('DIR', str(run.run))}"
+    run.launch_alone(options, status=1)  # `generate_rollout` fails for the prompts of another rollout.
+    assert tracked(run.saves) == 2, f"the script's next start would go back\n{run.log.read_text()[-4000:]}"
+    back.launch(come_back.replace("DIR", str(run.run)))
+    assert [event["rollout_id"] for event in back.events("accepted")] == [3]
 
 
 def refusal(run, more, diff=None):
