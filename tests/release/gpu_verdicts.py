@@ -50,6 +50,8 @@ COVERS = {
     "stock-steps": "A stock step of slime with `--run-dir`, beside slime alone",
     "slime-image-stopped": "slime's image: the stop, last save and resume of a colocated run with `--run-dir`",
     "miles-image": "Miles' image: our cells with a kill, and stops and resumes with `--run-dir`, against Miles alone",
+    "slime-memory-tuning": "slime's image: `--tune-memory` restarts with both flags, and drops them after a failure",
+    "miles-memory-tuning": "Miles' image: the same with `--tune-memory`",
     "slime-image-score-centering": "slime's image: low-memory logprobs with score centering, against slime alone",
     "slime-image-draft-model": "slime's image: SGLang's separate draft model keeps its weights through two updates",
     "draft-steps": "A stock step of slime with `--run-dir` and a DSpark draft model, beside slime alone",

@@ -150,6 +150,9 @@ _REAL_IMAGE = (
     # passed here. The cases with a critic and with rematerialization wake the actor with the real memory saver, and a
     # save fails if its weights are undefined. Several GPUs would also test the train actors without threads.
     Step("miles-image", f"env ROLLOUT_PYTHON={{python}} {{miles}} {_IMAGE_TESTS}", 1800, ""),
+    # --tune-memory stays off by default until these have passed.
+    Step("slime-memory-tuning", "env {slime} tests/image/tuned_run.py {out}", 900, ""),
+    Step("miles-memory-tuning", "env {miles} tests/image/tuned_run.py {out}", 900, ""),
     # Low-memory logprobs serve score centering, with our servers' top logprobs.
     _image_tests("score-centering"),
     # SGLang's checksums of a separate draft model stay the same, while those of the policy change.

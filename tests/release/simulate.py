@@ -15,7 +15,7 @@ rollouts, or one start and one rollout after ten times the cost of an attempt. N
 Every schedule then goes on for a calm day, in which the clock skips the time between two rollouts. The run must still be at
 its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used
 up, after two failures before its first step, after the same exception twice in one rollout, if too few GPUs are not
-excluded, or while its storage hides its log or its checkpoints. A write that fails may end the run, as it does without cells.
+excluded, or while its storage hides its log or its checkpoints. A failed write may end the run, as it does without cells.
 
 The framework starts its first servers itself, Ray chooses among equal nodes at random, and some CUDA errors prove no fault.
 
@@ -25,7 +25,7 @@ A lost node closes no connection. A server may also go silent in a weight update
 group. One schedule in eight has a network partition: between two nodes, or between one node and a random subset of the
 others.
 
-No driver may go without a commit for more than an hour, or for five hung attempts at a step. A restart gets no hour of its own
+No driver may go without a commit for more than an hour, or for five hung attempts at a step. A restart gets no new hour
 if it repeats a placement while sound nodes could carry the run, and none may use an excluded GPU.
 That leaves out the durations of the passing faults, and --cell-start-timeout where the run waits for a start: with
 --on-cell-failure wait, for a colocated start that fails, or for its last server before it restarts. With --deterministic,

@@ -224,12 +224,18 @@ KINDS: dict[str, Kind] = {
         durable=True,
     ),
     "fault_observed": Kind("The run noticed the injected fault.", {"fault": str}, {"seconds": float}),
+    "memory_tuning": Kind(
+        "--tune-memory has decided for the options in `layout`, on GPUs of the type `gpu`. Later launches add `flags`. "
+        "The earlier flags are `abandoned` for good after a failure, and `outdated` on another type of GPU.",
+        {"outcome": ("tuned", "abandoned", "outdated"), "layout": dict, "gpu": str, "flags": list, "cause": str},
+        durable=True,
+    ),
     "launch_ended": Kind(
         "A launch has ended before the run was finished. cause: the request or the signal that stopped it, or its "
         "error. saved: the last trained rollout, which a checkpoint holds. unsaved: why the launch has lost trained "
-        "rollouts instead. Only the `run_started` of a resume follows it.",
+        "rollouts instead. planned: the restart is no failure. Only the `run_started` of a resume follows it.",
         {"outcome": ENDINGS, "cause": str},
-        {"saved": int, "unsaved": str},
+        {"saved": int, "unsaved": str, "planned": bool},
         durable=True,
     ),
     "run_finished": Kind("The run ended as planned; nothing follows it.", {"rollouts": int}, durable=True),

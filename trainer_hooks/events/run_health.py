@@ -210,10 +210,11 @@ class RunHealth:
     def _on_launch_ended(self, event: Event) -> None:
         if (saved := event.get("saved")) is not None:
             self._unsaved_from = dict.fromkeys(self._unsaved_from, saved + 1)
-        if event["outcome"] != "stopped" or event.get("unsaved"):
+        is_planned = event["outcome"] == "stopped" or event.get("planned")
+        if not is_planned or event.get("unsaved"):
             self._interrupt((event.seq,), "pause", self._now)
         self._has_logged_end = True
-        if event["outcome"] == "stopped":
+        if is_planned:
             self._on_run_finished(event)
 
     def _on_run_finished(self, event: Event) -> None:

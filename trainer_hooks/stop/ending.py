@@ -24,6 +24,7 @@ class Ending:
     cause: str
     saved: int | None = None
     unsaved: str | None = None
+    planned: bool | None = None
 
     def fields(self) -> dict[str, Any]:
         return {name: value for name, value in asdict(self).items() if value is not None}

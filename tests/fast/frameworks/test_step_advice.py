@@ -5,8 +5,9 @@ from argparse import Namespace
 
 import pytest
 
-from trainer_hooks.frameworks.driver.step_advice import KEEP_ACTIVATIONS, STAY_ON_GPU, StepSavings
+from trainer_hooks.frameworks.driver.step_advice import StepSavings
 from trainer_hooks.frameworks.options.lean_steps import Work
+from trainer_hooks.frameworks.options.trainer_memory import KEEP_ACTIVATIONS, STAY_ON_GPU
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
 from trainer_hooks.samples.zero_advantages import LEAN, SKIP, SavingAdvice, StepTimes
 from trainer_hooks.trainer.advice import saving_advice
@@ -15,13 +16,13 @@ from trainer_hooks.trainer.options import parse_args
 GB = 10**9
 STOCK = dict(recompute_granularity="full", recompute_method="uniform", pipeline_model_parallel_size=1)
 STOCK |= dict(virtual_pipeline_model_parallel_size=None, colocate=True, offload_train=True)
-STOCK |= dict(sglang_mem_fraction_static=0.7)
+STOCK |= dict(sglang_mem_fraction_static=0.7, offload_rollout=True)
 TIMES = StepTimes(step_s=100, generation_s=40, passes_s=50, reference_s=10, offload_s=8)
 #: A trainer of the size of Qwen3-4B's script on two kinds of GPU.
-H200, H100 = (GpuMemory(capacity * GB, 18 * GB, 28 * GB, 20 * GB) for capacity in (150, 85))
+H200, H100 = (GpuMemory(f"{size} GB", size * GB, 18 * GB, 28 * GB, 20 * GB, 9216) for size in (150, 85))
 
 
-def hints(caplog, shares=(0.0,) * 10, times=TIMES, work=(), ranks=(None,), advice=None, **given):
+def hints(caplog, shares=(0.0,) * 10, times=TIMES, work=(), ranks=(), advice=None, **given):
     advice = advice or SavingAdvice(StepSavings(Namespace(**STOCK | given), lambda: work, lambda: ranks))
     caplog.clear()
     for share in shares:
@@ -61,7 +62,7 @@ def test_a_later_hint_does_not_rely_on_the_early_measurement_of_memory(caplog):
 @pytest.mark.parametrize(
     ("given", "options"),
     [
-        (dict(ranks=[None]), [LEAN]),
+        (dict(ranks=[]), [LEAN]),
         (dict(ranks=[H200], lean_steps=True), [KEEP_ACTIVATIONS, STAY_ON_GPU]),
         (dict(ranks=[H200, H100]), [LEAN, KEEP_ACTIVATIONS]),
         (dict(ranks=[H100], pipeline_model_parallel_size=4), [LEAN]),
@@ -71,6 +72,8 @@ def test_a_later_hint_does_not_rely_on_the_early_measurement_of_memory(caplog):
         (dict(ranks=[H200], true_on_policy=True), [LEAN, STAY_ON_GPU]),
         (dict(ranks=[H200], recompute_method="block"), [LEAN, STAY_ON_GPU]),
         (dict(ranks=[H200], use_critic=True), [LEAN, KEEP_ACTIVATIONS]),
+        (dict(ranks=[H200], colocate_memory_peak_device="gpu"), [LEAN, KEEP_ACTIVATIONS]),
+        (dict(ranks=[H200], offload_rollout=False), [LEAN, STAY_ON_GPU]),
         (dict(ranks=[H200], offload_train=False), [LEAN, KEEP_ACTIVATIONS]),
         (dict(ranks=[H200], sglang_mem_fraction_static=None), [LEAN, KEEP_ACTIVATIONS]),
         (dict(ranks=[H200], rollout_kv_cache_gb=120), [LEAN, KEEP_ACTIVATIONS]),

@@ -8,7 +8,7 @@ import torch
 from cells import cells_of, rollout_data
 from worlds import TrainActor, distance
 
-from trainer_hooks.frameworks.driver.step_advice import KEEP_ACTIVATIONS
+from trainer_hooks.frameworks.options.trainer_memory import KEEP_ACTIVATIONS
 from trainer_hooks.frameworks.rank import gpu_memory
 
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
@@ -32,7 +32,7 @@ class OnFakeGpu(TrainActor):
 
     def init(self, *arguments, **options):
         start = super().init(*arguments, **options)
-        gpu_memory.gpu_capacity = lambda: 80 * 10**9
+        gpu_memory._this_gpu = lambda: ("H100", 80 * 10**9)
         torch.cuda.memory_allocated = torch.cuda.max_memory_allocated = lambda *_: allocated()
         self.kept = SimpleNamespace(before=0, by_pass=[])
         self.model[0].register_forward_pre_hook(lambda *_: setattr(self.kept, "before", allocated()))
@@ -61,5 +61,6 @@ def test_the_advised_options_need_the_measured_memory(request, tmp_path, caplog,
     advised_weights, advised_kept, _ = train(job, tmp_path / "advised", f"{more} {KEEP_ACTIVATIONS}")
     assert sum(KEEP_ACTIVATIONS in text for text in caplog.messages) == 1
     print(f"measured {measured.activations} bytes, and a run without recomputation keeps {advised_kept - kept} more")
+    assert measured.tokens == 512
     assert distance(weights, advised_weights) == 0
     assert measured.activations == pytest.approx(advised_kept - kept, rel=0.15)

@@ -76,6 +76,10 @@ _MESSAGES = {
     r"out of memory|Failed to CUDA\b.*alloc|_ALLOC_FAILED|device-side assert": _LOST_CONTEXT._replace(may_be_gpu=False),
     r"CUDA (driver |runtime |unknown )?error|Error \[CUDA\]|No CUDA GPUs": _LOST_CONTEXT,
 }
+#: Finds a lack of memory in a text, such as an event's cause, that carries no `Diagnosis`.
+OUT_OF_MEMORY = re.compile(
+    r"out.?of.?memory|can't allocate memory|Failed to CUDA\b.*alloc|_ALLOC_FAILED", re.IGNORECASE
+)
 #: Weaker signs that a GPU or the network may have caused an exception of any type. The numbers are those of sockets.
 GPU_OR_NETWORK = re.compile(
     r"CUDA|CUBLAS|CUDNN|cuDNN|GPU|AcceleratorError|[Oo]ut ?[Oo]f ?[Mm]emory|FloatingPointError|\b(NaN|nan|Inf|inf)\b"

@@ -40,6 +40,7 @@ from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.scheduled_saves import ScheduledSaves
 from trainer_hooks.frameworks.driver.shares import sample_ids, split_batch
 from trainer_hooks.frameworks.driver.skipping import Omissions, longest_trained, zero_share
+from trainer_hooks.frameworks.driver.step_advice import measure_gpus
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_cell
@@ -85,7 +86,7 @@ class FrameworkCells(ScheduledSaves):
         self.trained: int | None = None
         self._last_step: Position | None = None
         self._omissions = Omissions(args, self.role, self._skip_obstacles)
-        self._feedback = StepFeedback(args, self._omissions, lambda: self.call_all("gpu_memory"))
+        self._feedback = StepFeedback(args, self._omissions, lambda: measure_gpus(self.cells))
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""

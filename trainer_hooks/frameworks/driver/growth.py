@@ -3,7 +3,11 @@
 from megatron_rollout.runtime.ray_utils import ray
 
 
-class MoreGpus(RuntimeError):
+class PlannedRestart(RuntimeError):
+    """The run has lost nothing, and should restart. That spends none of --max-run-restarts."""
+
+
+class MoreGpus(PlannedRestart):
     """A run that has resumed on too few GPUs has just saved a checkpoint, and should restart on more GPUs."""
 
 

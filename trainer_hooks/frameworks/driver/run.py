@@ -26,6 +26,7 @@ from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
+from trainer_hooks.frameworks.driver.memory_tuning import MemoryTuning
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.metrics.phases import timed
 from trainer_hooks.frameworks.seam.option_view import view
@@ -85,6 +86,7 @@ class Run(RunBase[TrainGroup]):
         self.trainers = threading.RLock()
         self._growth: GpuRequest | None = None
         self._grows_after: int | None = None
+        self._retunes_after: dict[int, bool] = {}
         #: Whether the start is over: the cells have their state, and the servers their first weights.
         self.has_begun = False
         #: Whether the log has this launch's `launch_ended` or `run_finished`.
@@ -127,6 +129,11 @@ class Run(RunBase[TrainGroup]):
                 )
         return not problems[rollout_id]
 
+    def retunes_after(self, args: Namespace, rollout_id: int) -> bool:
+        """Return whether --tune-memory needs a restart after this rollout. All roles get the same answer."""
+        has_change = bool(MemoryTuning.current and MemoryTuning.current.change)
+        return self._retunes_after.setdefault(rollout_id, has_change and rollout_id + 1 < view(args).num_rollout)
+
     @contextlib.contextmanager
     def saving(self, args: Namespace, role: str, rollout_id: int, *, for_recovery: bool = False) -> Iterator[bool]:
         """Wrap a role's save. Yield True if the run will restart from this checkpoint, so the save must be synchronous.
@@ -137,6 +144,7 @@ class Run(RunBase[TrainGroup]):
         Raises:
             MoreGpus: All roles have saved, and the run should restart, because the requested GPUs have arrived or
                 because the live cells are unreachable and must move.
+            PlannedRestart: All roles have saved, and --tune-memory changes the run's options.
         """
         order = list(saving_roles(args, rollout_id))
         if for_recovery:
@@ -145,7 +153,10 @@ class Run(RunBase[TrainGroup]):
             granted = self._growth is not None and self._growth.granted()
             if granted or any(group.exclude_unreachable() for group in self.roles.values()):
                 self._grows_after = rollout_id
-        yield self._grows_after == rollout_id
+        tuning = MemoryTuning.current if self.retunes_after(args, rollout_id) else None
+        yield self._grows_after == rollout_id or tuning is not None
+        if tuning and all(saver.latest == rollout_id for saver in self.savers):
+            raise tuning.restart()
         if self._grows_after == rollout_id and role == order[-1]:
             raise MoreGpus(f"the run can resume on more GPUs after rollout {rollout_id}")
 
@@ -189,6 +200,8 @@ class Run(RunBase[TrainGroup]):
         """Log that the run has finished, if it has trained all its `rollouts` and this launch has no logged end."""
         if next_rollout >= rollouts and not self.has_ended:
             self.has_ended = True
+            if MemoryTuning.current:  # The last rollout may have run out of memory, and the user may add more.
+                MemoryTuning.current.record(self.log)
             self.log.append("run_finished", rollouts=rollouts)
 
     def engines(self) -> Sequence[ActorHandle | None]:

@@ -7,7 +7,9 @@ from argparse import Namespace
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.role_trainer import RoleTrainer
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
+from trainer_hooks.frameworks.driver.memory_tuning import MemoryTuning
 from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.driver.step_advice import measure_gpus
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.stop.deadline import deadline
@@ -45,6 +47,9 @@ class ScheduledSaves:
         if is_last := self.role == "critic" or not options.use_critic:  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(self.args)
+            if tuning := MemoryTuning.current:
+                ranks = measure_gpus(self.run.roles["actor"]) if tuning.flags else ()
+                tuning.begin(self.run.log, options.num_rollout - self.next_rollout, ranks)
         return is_last
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
@@ -65,6 +70,7 @@ class ScheduledSaves:
         makes_up = rollout_id in self.run.makes_up_after
         is_timely = self.run.save_timer.is_due(rollout_id) and Settings(self.args).measures_recovery_interval
         is_wanted = makes_up or is_timely or deadline.needs_save or is_recovery_due(self.args, rollout_id)
+        is_wanted |= self.run.retunes_after(self.args, rollout_id)
         is_due = is_wanted and not script_saves_after(self.args, rollout_id)
         if is_due and self.run.allows_recovery_save(self.args, rollout_id):
             force_sync = makes_up or rollout_id + 1 == view(self.args).num_rollout

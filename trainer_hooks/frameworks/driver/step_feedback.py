@@ -11,6 +11,7 @@ from trainer_hooks.frameworks.driver.reward_signal import RewardSignal
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions, zero_share
 from trainer_hooks.frameworks.driver.step_advice import StepSavings
 from trainer_hooks.frameworks.options.args import script_is_asynchronous
+from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.protocols import Batch
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, SavingAdvice, StepTimes
@@ -25,7 +26,7 @@ class StepFeedback:
         gain: It must see the events of the run.
     """
 
-    def __init__(self, args: Namespace, omissions: Omissions, measure: Callable[[], Sequence[object]]) -> None:
+    def __init__(self, args: Namespace, omissions: Omissions, measure: Callable[[], Sequence[GpuMemory]]) -> None:
         self._args = args
         self._omissions = omissions
         self._signal = RewardSignal(args)

@@ -48,6 +48,7 @@ class Plan:
     no_recovery_saves: str = ""
     no_lean_steps: str = ""
     no_low_memory: str = ""
+    memory_tuning: str = ""
     speed: dict[str, str] = field(default_factory=dict)
 
     def loads(self, args: Namespace, start: Start) -> None:
@@ -90,6 +91,8 @@ class Plan:
         yield from self._lean_steps(args)
         yield "Low-memory logprobs", _feature(self.no_low_memory) or "on"
         yield from self.speed.items()
+        if self.memory_tuning:
+            yield "Memory tuning", self.memory_tuning
         yield "Engine", _engine(args)
         if has_cells:
             directory = shlex.quote(os.path.abspath(args.output_dir))

@@ -20,6 +20,8 @@ from trainer_hooks.frameworks.miles.lora.checkpoints import AdapterSaves
 from trainer_hooks.frameworks.miles.offloading import RestoringRank
 from trainer_hooks.frameworks.miles.progress import report_progress
 from trainer_hooks.frameworks.miles.targets import MilesTargets
+from trainer_hooks.frameworks.options.trainer_memory import KEEP_ACTIVATIONS, faster_flags
+from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
 from trainer_hooks.frameworks.rank.saving import options_off
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 from trainer_hooks.frameworks.security.credentials import without_credentials
@@ -69,6 +71,8 @@ class LoggedRank(MilesSaves, RestoringRank):
         for chunk in self.model:  # Miles itself counts only whole rollouts as progress.
             chunk.register_forward_hook(lambda *_: self._heartbeat.bump())
         report_progress(role, lambda: self._heartbeat.status().bump_count)
+        is_measured = role == "actor" and KEEP_ACTIVATIONS in faster_flags(rank_options) and not is_heal
+        self._gpu_meter = GpuMeter(self.model if is_measured else ())
         self._has_state = True
         return start
 
@@ -95,6 +99,10 @@ class LoggedRank(MilesSaves, RestoringRank):
     def has_state(self) -> bool:
         """Return whether a replacement has been healed. Only runs with several cells ask, and their actors are threaded."""
         return self._has_state
+
+    def gpu_memory(self) -> GpuMemory | None:
+        """Stop measuring this rank's GPU memory, and return the result."""
+        return self._gpu_meter.finish()
 
     def trained_samples(self) -> int:
         """Return the position of the learning rate's schedule."""

@@ -26,6 +26,7 @@ from trainer_hooks.frameworks.driver.live_groups import live_groups
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.driver.scheduled_saves import ROLLOUT, ScheduledSaves
 from trainer_hooks.frameworks.driver.skipping import Omissions, zero_share
+from trainer_hooks.frameworks.driver.step_advice import measure_gpus
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.miles.debug_log import SaverWithDebugLog
 from trainer_hooks.frameworks.miles.engines import log_updates, stop_colocated_servers
@@ -59,7 +60,7 @@ class Role(ScheduledSaves):
         self.is_within_rollout = False
         self._save_watch = SaveWatch(self, self.timeouts)
         self._omissions = Omissions(args, role, list)
-        self._feedback = StepFeedback(args, self._omissions, list)
+        self._feedback = StepFeedback(args, self._omissions, lambda: measure_gpus(self))
         self.log.listeners.append(self._feedback.gain.see)
 
     def begin(self, first_rollout: int) -> None:

@@ -72,6 +72,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add = option_group(parser, "Trainer memory")
     add("--low-memory-logprobs", None, low_memory)
     add("--no-low-memory-logprobs", None, f"Let the framework compute the logprobs, also with {RUN_DIR}")
+    add("--tune-memory", None, "Restart once without recomputation or offloading, if the measured GPU memory allows it")
     add = option_group(parser, "Trials")
     add("--scratch-dir", str, "New directory that takes all outputs, so that a trial cannot change the real run")
     add = option_group(parser, "Megatron rollouts")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -14,34 +15,36 @@ class GpuMemory(NamedTuple):
     """One rank's GPU memory, in bytes.
 
     Attributes:
+        gpu: The name of the GPU's type.
         resident: What the trainer holds between rollouts, or would hold without --offload-train.
         peak: The most that it has held.
         activations: What one micro-batch would add to that without recomputation, or 0 if that was not measured.
+        tokens: The rank's part of the longest micro-batch that was measured, with its padding.
     """
 
+    gpu: str
     capacity: int
     resident: int
     peak: int
     activations: int
+    tokens: int
 
 
 class GpuMeter:
-    """Records how much each layer allocates when it is recomputed, which is what it would otherwise keep."""
+    """Records how much each layer of the model's `chunks` allocates when it is recomputed, which it would otherwise keep."""
 
-    def __init__(self) -> None:
-        self._before = 0
+    def __init__(self, chunks: Sequence[Module]) -> None:
+        self._before = self._tokens = 0
         self._most_by_layer: dict[Module, int] = {}
         self._hooks: list[RemovableHandle] = []
-
-    def watch(self, chunks: Sequence[Module]) -> None:
-        """Watch the layers of a model with full recomputation, until `finish`. Without a GPU, do nothing."""
-        from megatron.core.transformer.transformer_layer import TransformerLayer
-
-        if not gpu_capacity():
-            return
-        for layer in (module for chunk in chunks for module in chunk.modules()):
-            if isinstance(layer, TransformerLayer):
+        for chunk in chunks if _this_gpu() else ():
+            self._hooks.append(chunk.register_forward_pre_hook(self._count_tokens, with_kwargs=True))
+            for layer in (module for name, module in chunk.named_modules() if re.search(r"\.layers\.\d+$", name)):
                 self._hooks += layer.register_forward_pre_hook(self._begin), layer.register_forward_hook(self._end)
+
+    def _count_tokens(self, chunk: Module, inputs: object, named_inputs: Mapping[str, torch.Tensor]) -> None:
+        if torch.is_grad_enabled() and (tokens := named_inputs.get("input_ids")) is not None:
+            self._tokens = max(self._tokens, tokens.numel())
 
     def _begin(self, layer: Module, inputs: object) -> None:
         if torch.is_grad_enabled():
@@ -56,14 +59,15 @@ class GpuMeter:
         """Stop watching, and return the measurement, or None without a GPU. Call this between rollouts."""
         while self._hooks:
             self._hooks.pop().remove()
-        if not (capacity := gpu_capacity()):
+        if not (gpu := _this_gpu()):
             return None
-        activations = sum(self._most_by_layer.values())
-        return GpuMemory(capacity, torch.cuda.memory_allocated(), torch.cuda.max_memory_allocated(), activations)
+        allocated = torch.cuda.memory_allocated(), torch.cuda.max_memory_allocated()
+        return GpuMemory(*gpu, *allocated, sum(self._most_by_layer.values()), self._tokens)
 
 
-def gpu_capacity() -> int:
-    """Return the bytes of this rank's GPU, or 0 if it has none."""
-    return (
-        torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory if torch.cuda.is_available() else 0
-    )
+def _this_gpu() -> tuple[str, int] | None:
+    """Return the name and the bytes of this rank's GPU, if it has one."""
+    if not torch.cuda.is_available():
+        return None
+    properties = torch.cuda.get_device_properties(torch.cuda.current_device())
+    return properties.name, properties.total_memory

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import re
 from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import Original, PatchError
+from trainer_hooks.cells.supervision.diagnosis import OUT_OF_MEMORY
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
-
-_OUT_OF_MEMORY = re.compile("out of memory|can't allocate memory|_ALLOC_FAILED")
 
 
 def install(args: Namespace) -> None:
@@ -25,7 +23,7 @@ def install(args: Namespace) -> None:
             return original(*arguments, **options)
         except RuntimeError as error:
             first, newline, rest = str(error).partition("\n")  # The event log keeps only the first line.
-            if _OUT_OF_MEMORY.search(first):
+            if OUT_OF_MEMORY.search(first):
                 bound = inspect.signature(original).bind(*arguments, **options).arguments
                 longest = max(bound["data_iterator"][0].rollout_data["total_lengths"])
                 is_policy = getattr(bound["model"][0], "role", "actor") == "actor"

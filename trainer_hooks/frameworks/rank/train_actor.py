@@ -30,7 +30,7 @@ from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.batches.cell_data import CellData, CellPlace, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.metrics.phases import PHASES
-from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
+from trainer_hooks.frameworks.options.trainer_memory import KEEP_ACTIVATIONS, faster_flags
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle, model_skip_obstacles
 from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
@@ -119,9 +119,8 @@ class FrameworkRank(StatefulRank):
             self.padding.watch(chunk)
         if not place.is_replacement:  # A heal brings it.
             self.restore_reference()
-        self._gpu_meter = GpuMeter()
-        if role == "actor" and can_keep_activations(args) and not place.is_replacement:
-            self._gpu_meter.watch(self.model)
+        is_measured = role == "actor" and KEEP_ACTIVATIONS in faster_flags(args) and not place.is_replacement
+        self._gpu_meter = GpuMeter(self.model if is_measured else ())
         return start
 
     def train_cell(

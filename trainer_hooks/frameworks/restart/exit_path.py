@@ -7,6 +7,7 @@ import contextlib
 import signal
 import sys
 import threading
+import traceback
 from argparse import Namespace
 from dataclasses import replace
 
@@ -16,15 +17,17 @@ from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.checkpoints.directories import is_full
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.driver.growth import MoreGpus
+from trainer_hooks.frameworks.driver.growth import MoreGpus, PlannedRestart
 from trainer_hooks.frameworks.driver.live_groups import live_groups
+from trainer_hooks.frameworks.driver.memory_tuning import MemoryTuning
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
-from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.restart.relaunch import grow, restart
+from trainer_hooks.frameworks.restart.losses import fatal_loss, loses_trainers
+from trainer_hooks.frameworks.restart.relaunch import restart, restart_as_planned
 from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.servers.losses import NoLiveEngines
 from trainer_hooks.stop import STOPPED
 from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.ending import Ending, log_ending
@@ -74,7 +77,7 @@ def end_launch(args: Namespace, error: BaseException | None, *, is_command: bool
             _log(args, Ending("stopped", "its own script"))
         return
     failure = error
-    if is_command and isinstance(error, Exception) and not (listener.cause or isinstance(error, MoreGpus)):
+    if is_command and isinstance(error, Exception) and not (listener.cause or isinstance(error, PlannedRestart)):
         failure = note_failed_start(args, error)
     saved, unsaved = save_live_state(failure)
     if cause := listener.cause_of(error):
@@ -109,11 +112,29 @@ def _restart_if_it_helps(args: Namespace, failure: Exception, ending: Ending) ->
             raise SystemExit(STOPPED)
         _requests.close()  # A later request is for the next launch.
 
-    if isinstance(failure, MoreGpus):
+    if planned := failure if isinstance(failure, MoreGpus) else _retune(args, failure):
+        if isinstance(failure, PlannedRestart):  # Growth repairs a failure, and so counts toward its cost.
+            ending = replace(ending, cause=str(failure), planned=not isinstance(failure, MoreGpus) or None)
         log(restarts=True)
-        grow()
+        restart_as_planned(str(planned))
     if fatal_loss(failure):
         restart(args, failure, log)
+
+
+def _retune(args: Namespace, failure: Exception) -> PlannedRestart | None:
+    """Log what --tune-memory changes in the next launch, and return the reason if the run restarts for that."""
+    tuning, run, is_planned = MemoryTuning.current, Run.current, isinstance(failure, PlannedRestart)
+    if tuning is None or run is None or (not is_planned and start_clock.has_lost_node()):  # That explains any death.
+        return None
+    text = "".join(traceback.format_exception(failure))
+    tuning.note_failure(text, of_server=isinstance(failure, NoLiveEngines), of_trainer=loses_trainers(failure))
+    tuning.record(run.log)
+    # Without the event on disk, these restarts would repeat without an end.
+    if tuning.change is None or not run.log.flush() or (tuning.change.flags and not is_planned):
+        return None
+    if not is_planned:
+        print(f"The run failed: {first_line(failure)}{save_traceback(failure, args.output_dir)}", file=sys.stderr)
+    return tuning.restart()
 
 
 def _log(args: Namespace, ending: Ending) -> None:

@@ -59,9 +59,9 @@ def restart(
     _replace_process(command, decision.state.variables())
 
 
-def grow() -> NoReturn:
-    """Restart a run that had resumed on too few GPUs, so that it can use more. --max-run-restarts does not count this."""
-    print("The run can use more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
+def restart_as_planned(reason: str) -> NoReturn:
+    """Restart the run on more GPUs or with other flags. --max-run-restarts does not count this."""
+    print(f"Restarting from the last checkpoint, because {reason}.", file=sys.stderr)
     state = RestartState.current()
     _replace_process(_command(state), replace(state, is_restart=True).variables())
 

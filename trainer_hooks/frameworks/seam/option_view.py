@@ -30,6 +30,7 @@ class Options:
     actor_num_nodes: Any
     advantage_estimator: Any
     async_save: Any
+    balance_by_flops: Any
     buffer_filter_path: Any
     calculate_per_token_loss: Any
     check_for_nan_in_loss_and_grad: Any
@@ -44,6 +45,7 @@ class Options:
     cuda_graph_impl: Any
     custom_advantage_function_path: Any
     custom_config_path: Any
+    custom_convert_samples_to_train_data_path: Any
     custom_eval_rollout_log_function_path: Any
     custom_generate_function_path: Any
     custom_megatron_init_path: Any
@@ -51,6 +53,7 @@ class Options:
     custom_rm_path: Any
     custom_rollout_log_function_path: Any
     custom_tis_function_path: Any
+    data_pad_size_multiplier: Any
     data_parallel_size: Any
     data_source_path: Any
     debug_rollout_only: Any
@@ -90,8 +93,10 @@ class Options:
     lora_rank: Any
     lora_type: Any
     loss_type: Any
+    max_seq_len: Any
     max_tokens_per_gpu: Any
     max_weight_staleness: Any
+    megatron_config: Any
     megatron_config_path: Any
     megatron_to_hf_mode: Any
     micro_batch_size: Any

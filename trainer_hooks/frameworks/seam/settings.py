@@ -126,6 +126,8 @@ class Settings:
     retains_buffer_from_gb = 0
     #: The script's way of sending weights to the servers, if it gets a broadcast instead.
     replaced_transfer = ""
+    #: Those of the `faster_flags` that the framework or the user rules out, as in `launcher/memory_flags.py`.
+    refused_flags: tuple[str, ...] = ()
     #: The directory and the rollout of the checkpoint that a resume has chosen for a role.
     resumes_from: tuple[str, int] | None = None
     resumes_run = False

@@ -23,12 +23,13 @@ from trainer_hooks.frameworks.slime.targets import SlimeTargets
 
 #: The options of features that slime does not have.
 _NEVER_IN_SLIME = """
-    ci_inject_rollout_data_path colocate_memory_peak_device debug_skip_weight_update eval_num_gpus eval_uses_snapshots
-    ft_components fully_async indep_dp lora_adapter_path lora_alpha lora_rank lora_type max_weight_staleness
-    megatron_to_hf_mode multi_lora offload_train_retain_host_backup offload_train_target opd_top_k_strategy
-    opd_topk_per_position rollout_submission_granularity router save_debug_event_data save_trigger_sentinel
-    skip_actor_forward_only train_gc_freeze true_on_policy_mode use_dynamic_global_batch_size use_rollout_indexer_replay
-    use_session_server zero_advantage_has_no_gradient
+    ci_inject_rollout_data_path colocate_memory_peak_device colocate_memory_peak_device debug_skip_weight_update
+    eval_num_gpus eval_uses_snapshots ft_components fully_async indep_dp lora_adapter_path lora_alpha lora_rank
+    lora_type max_seq_len max_weight_staleness megatron_config megatron_to_hf_mode multi_lora
+    offload_train_retain_host_backup offload_train_target opd_top_k_strategy opd_topk_per_position
+    rollout_submission_granularity router save_debug_event_data save_trigger_sentinel skip_actor_forward_only
+    train_gc_freeze true_on_policy_mode use_dynamic_global_batch_size use_rollout_indexer_replay use_session_server
+    zero_advantage_has_no_gradient
 """
 
 

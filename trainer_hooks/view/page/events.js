@@ -21,6 +21,7 @@ const ENDINGS = {stopped: "was stopped", failed: "failed", restarting: "restarts
 const tell = {
   run_started: e => [`run ${e.run} ${e.resumed ? "resumed" : "started"}`, e.followsFailure && "good"],
   launch_ended: e => [`run ${ENDINGS[e.outcome]}: ${why(e)}`, e.outcome == "failed" ? "bad" : "warn"],
+  memory_tuning: e => [`--tune-memory ${e.outcome == "tuned" ? `adds ${e.flags.join(" ")}` : "drops its flags"}: ${e.cause}`],
   run_finished: e => [`run finished after ${plural(e.rollouts, "rollout")}`],
   loaded: e => [`${e.role} loaded ${e.rollout_id == null ? "its initial weights" : `the checkpoint of rollout ${e.rollout_id}`}`],
   accepted: e => [`rollout ${e.rollout_id} generated: ${plural(e.samples, "sample")}`],

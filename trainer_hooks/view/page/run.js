@@ -91,7 +91,7 @@ const see = {
   },
   launch_ended(e) {
     endLaunch(e.time);
-    if (e.outcome != "stopped" || e.unsaved) fail(e);
+    if ((e.outcome != "stopped" && !e.planned) || e.unsaved) fail(e);
     run.hasEnded = true;
   },
   run_finished(e) {

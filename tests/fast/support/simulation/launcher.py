@@ -20,6 +20,11 @@ ENVIRONMENT_READERS = (restart_state,)
 __all__ = ["MoreGpus", "NoLiveEngines", "fatal_loss", "note_failed_start", "relaunch", "save_live_state"]
 
 
+def grow():
+    """Restart the run on more GPUs. The last release has a function for only that."""
+    (getattr(relaunch, "grow", None) or (lambda: relaunch.restart_as_planned("it can use more GPUs")))()
+
+
 def forget_process():
     """Drop the state that the launcher keeps in its modules, as a new process does."""
     run.run_of.cache_clear()
