@@ -16,7 +16,7 @@ job=$SLURM_JOB_ID # The last task of an array shares this ID with the whole arra
 fail() { echo "error: $1" >&2 && exit 1; }
 job_time() { SLURM_TIME_FORMAT=%s squeue --noheader --jobs "$job" --Format "$1" | tr -d ' '; }
 is_preempted() { [[ $(job_time PreemptTime) =~ ^[0-9]+$ ]]; }
-count_starts() { cat "$RUN_DIR/events.jsonl" 2>/dev/null | grep -c '"run_started"'; }
+count_starts() { cat "$RUN_DIR"/events.jsonl{,.[0-9]*} 2>/dev/null | grep -c '"run_started"'; }
 run_field() { python3 -c 'import json, sys; print(*(run[sys.argv[1]] for run in json.load(sys.stdin)))' "$1" <<<"$run"; }
 
 # The driver may inherit another job's environment from Ray, so it gets the time itself. The last minute is this script's.

@@ -14,6 +14,8 @@ from trainer_hooks.stop.listener import listener
 
 
 def launch(directory, rollout, ending):
+    if ending == "start-over":  # A run without a checkpoint sets its log aside. This one then reaches its deadline.
+        (directory / "events.jsonl").rename(directory / "events.jsonl.1")
     with WrittenLog(directory, time.time()) as log:
         log.say("run_started", run="demo", trainer_cells=1, rollout_cells=1, checksums=False, resumed=rollout > 0)
         cause = {"stop": "megatron-rollout stop", "crash": "KeyError"}.get(ending, DEADLINE)

@@ -73,6 +73,7 @@ def sbatch(tmp_path, environment):
     ("endings", "status"),
     [
         ("deadline wait finish", 0),
+        ("stall start-over finish", 0),
         ("stop", 75),
         ("crash", 1),
         ("kill", 1),
