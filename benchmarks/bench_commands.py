@@ -2,10 +2,10 @@
 
     python -m benchmarks.bench_commands --baseline CHECKOUT
 
-A small run has 10 rollouts on 2 cells, and a large one 3,000 rollouts of 256 samples on 16 cells. Both are written without
-models. `view` is timed until its first summary has arrived. The figures are medians of the CPU seconds of a command's
-processes, and for `view` and the main job of the elapsed seconds. With SLIME_PYTHON and SLIME_ROOT, as in `tests/hosts`,
-it also times the launcher.
+A small run has 10 rollouts on 2 cells. A usual one has 300 rollouts of 256 samples on 16 cells, and a large one 3,000.
+They are written without models. `view` is timed until its first summary has arrived. The figures are medians of the CPU
+seconds of a command's processes, and for `view` and the main job of the elapsed seconds. With SLIME_PYTHON and
+SLIME_ROOT, as in `tests/hosts`, it also times the launcher, for which it trains a tiny model.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from statistics import median
 
@@ -32,7 +33,14 @@ from tests.browser.written_runs import WrittenRun
 #: It takes a checkout, and returns seconds.
 type Timer = Callable[[Path], float]
 _LIMIT_S = 1800
-_RUNS = {"small": dict(rollouts=10, cells=2, samples=8), "large": dict(rollouts=3000, cells=16, samples=256)}
+_RUNS = {
+    "small": dict(rollouts=10, cells=2, samples=8),
+    "usual": dict(rollouts=300, cells=16, samples=256),
+    "large": dict(rollouts=3000, cells=16, samples=256),
+}
+_CHECKPOINTS, _PROMPTS = (4, 40), (17_000, 170_000)
+#: The baseline lacks the commands whose names begin like this.
+_NEW = ("status", "launcher")
 
 
 class _SlimeRun(WrittenRun):
@@ -84,7 +92,7 @@ def _first_summary(run: Path, checkout: Path) -> float:
 
 
 def cases(work: Path, quick: bool) -> Iterator[tuple[str, Timer]]:
-    """Yield the name and the timer of each command. The baseline lacks those whose name begins with `dry run`."""
+    """Yield the name and the timer of each command."""
     from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
     runs = {name: size for name, size in _RUNS.items() if not quick or name == "small"}
@@ -96,6 +104,7 @@ def cases(work: Path, quick: bool) -> Iterator[tuple[str, Timer]]:
         run = _write_run(work / name, **size)
         yield f"audit, {name}", _cpu(f"-m trainer_hooks.audit {run}")
         yield f"report, {name}", _cpu(f"-m trainer_hooks.report {run}")
+        yield f"status, {name}", _cpu(f"-m trainer_hooks status {run}")
         yield f"view, {name}", partial(_first_summary, run)
     if quick:
         return
@@ -105,14 +114,32 @@ def cases(work: Path, quick: bool) -> Iterator[tuple[str, Timer]]:
     main_job = "-m trainer_hooks.trainer --rollout-backend megatron"
     yield "main job, 2 rollouts", _elapsed(f"{main_job} --num-rollout 2 --warmup-steps 2")
     yield "main job", _elapsed(main_job)
-    if python := os.environ.get("SLIME_PYTHON"):
-        slime = dict(python=python, paths=(ROOT / "tests/hosts/support/site",))
-        job = f"m=__import__('tests.chaos.testbed.job',fromlist='*');d=m.make_job(m.Path('{work}/job'))"
-        _run(f"-c {job};(d/'options').write_text('\\t'.join(m.options(d)))", ROOT, **slime)
-        script = f"--dry-run {os.environ['SLIME_ROOT']}/train.py {(work / 'job/options').read_text()}"
-        yield "dry run, new", _cpu(f"-m trainer_hooks.slime --run-dir {work}/new {script}", **slime)
-        large = _write_run(work / "slime", kind=_SlimeRun, **_RUNS["large"])
-        yield "dry run, large", _cpu(f"-m trainer_hooks.slime --run-dir {large} {script}", **slime)
+
+
+def launcher_cases(work: Path, python: str) -> Iterator[tuple[str, Timer]]:
+    """Yield dry runs of slime's train.py, which do all that a launch does before it reserves GPUs."""
+    slime = dict(python=python, paths=(ROOT / "tests/hosts/support/site",))
+    job = f"m=__import__('tests.chaos.testbed.job',fromlist='*');d=m.make_job(m.Path('{work}/job'),rollouts=40)"
+    write = "[(d/f'options-{g}').write_text('\\t'.join(m.options(d,generates=g)))for(g)in(0,1)]"
+    _run(f"-c {job};{write}", ROOT, **slime)
+    recorded, live = (f"{os.environ['SLIME_ROOT']}/train.py {(work / f'job/options-{g}').read_text()}" for g in (0, 1))
+
+    def dry_run(run: Path, words: str) -> Timer:
+        return _cpu(f"-m trainer_hooks.slime --dry-run --run-dir {run} {words}", **slime)
+
+    yield "launcher, new run", dry_run(work / "new", recorded)
+    yield "launcher, large run", dry_run(_write_run(work / "slime", kind=_SlimeRun, **_RUNS["large"]), recorded)
+    for count in _CHECKPOINTS:
+        trains = f"trainer_hooks.slime --run-dir {work}/saved --save-interval 1 --num-rollout {count} {recorded}"
+        _run(f"-m tests.chaos.testbed.on_ray 1 {trains}", ROOT, **slime)
+        yield f"launcher, {count} checkpoints", dry_run(work / "saved", f"--num-rollout 100 {recorded}")
+    for count in _PROMPTS:
+        rows = (json.dumps({"prompt": f"what is {n} times {n} " * (1 + n % 30)}) + "\n" for n in range(count))
+        (prompts := work / f"{count}.jsonl").write_text("".join(rows))
+        script = f"""{live} --prompt-data {prompts} --input-key prompt --rm-type random --rollout-max-response-len 24
+            --recompute-granularity full --recompute-method uniform --recompute-num-layers 1 --rollout-num-gpus 1"""
+        yield f"launcher, {count} prompts", dry_run(work / "new", script)
+        yield f"launcher, {count} prompts with --tune-memory", dry_run(work / "new", f"--tune-memory {script}")
 
 
 def main() -> None:
@@ -127,10 +154,11 @@ def main() -> None:
     args = parser.parse_args()
     results, figures = Results(args.output), {}
     with tempfile.TemporaryDirectory() as work:
-        for name, timer in cases(Path(work), args.quick):
+        python = None if args.quick else os.environ.get("SLIME_PYTHON")
+        for name, timer in chain(cases(Path(work), args.quick), launcher_cases(Path(work), python) if python else ()):
             if not name.startswith(tuple(args.only)):
                 continue
-            checkouts = [ROOT] if name.startswith("dry run") else [ROOT, args.baseline.resolve()]
+            checkouts = [ROOT] if name.startswith(_NEW) else [ROOT, args.baseline.resolve()]
             rounds = [list(map(timer, checkouts)) for _ in range(args.rounds)]
             figures[name] = {"seconds": round(median(seconds[0] for seconds in rounds), 2), "rounds": args.rounds}
             if len(checkouts) > 1:

@@ -1,10 +1,10 @@
-"""Measure the seconds that slime's `train.py` loses to one failure, with trainer cells and without.
+"""Measure the seconds that slime's `train.py` loses to one failure, with three cells, with --run-dir, and with neither.
 
     python -m benchmarks.goodput.bench_failure_cost --host-root ../slime --host-python host/bin/python --output FILE
 
-The two runs follow each other, with the job of bench_goodput.py and the same kills. The run without cells saves its weights
-after every rollout, and is started again as soon as it has ended. Each kill has three rollouts to itself. Its cost is their
-time, with any restart and repeated work, less three times the median of the same run's rollouts before the first kill.
+The runs follow each other, with the job of bench_goodput.py and the same kills. Those with one cell or none save after every
+rollout. The last is started again as soon as it has ended. Each kill has three rollouts to itself. Its cost is their time,
+with any restart and repeated work, less three times the median of the same run's rollouts before the first kill.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from trainer_hooks.events.log import read_events
 #: Each kill's side, number and seconds into its rollout, which generates for 14 s and then trains for 6 s.
 KILLS = (("trainer", 1, 7.0), ("trainer", 0, 18.0), ("server", 1, 7.0))
 ROLLOUTS_PER_KILL = 3
-MODES = (("with_cells", "separate"), ("without_cells", "restart"))
+MODES = (("with_cells", "separate"), ("with_run_dir", "run_dir"), ("without_cells", "restart"))
 
 
 def start_of(run: Run, rollout: int) -> float:

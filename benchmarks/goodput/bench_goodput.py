@@ -4,8 +4,8 @@
 
 Goodput is a run's committed samples per second, divided by those of the same run without kills. The work is paced by a
 delay per token (see goodput/paced_job.py). Kills, starts, heals and weight updates are real. benchmarks/README.md describes
-the runs. Each needs about 8 GB of memory. The goodput of "restart" is not comparable with the others if a restart
-outlasts the time between kills, so use bench_failure_cost.py for that.
+the runs. Each needs about 8 GB of memory. The goodput of "restart" and "run_dir" is not comparable with the others if
+a restart outlasts the time between kills, so use bench_failure_cost.py for that.
 
 The manual's figures come from two commands with the same --output, which have these options:
 
@@ -49,9 +49,11 @@ MODES = {
     "colocated_wait": f"{_CELLS} {_QUEUED} --colocate --on-cell-failure wait",
     "one_wave": _CELLS,
     "restart": f"{_QUEUED} --use-fault-tolerance --no-warm-spares --save-interval 1 --no-save-optim --no-load-optim",
+    "run_dir": f"{_QUEUED} --as-run-dir --save-interval 1 --no-lean-steps",
 }
 #: The fault-free run that each mode is compared with.
-BASELINES = {mode: f"{mode.removesuffix('_wait')}_fault_free" for mode in MODES} | {"restart": "separate_fault_free"}
+BASELINES = {mode: f"{mode.removesuffix('_wait')}_fault_free" for mode in MODES}
+BASELINES |= dict.fromkeys(("restart", "run_dir"), "separate_fault_free")
 RUNS = [*MODES, *dict.fromkeys(BASELINES.values())]
 #: The measurement begins with this rollout.
 FIRST_ROLLOUT = 2
@@ -243,7 +245,7 @@ def summarize(runs: dict[str, Any]) -> dict[str, Any]:
             modes[mode] = {"goodput": round(fmean(ratios.values()), 3)}
             modes[mode]["goodput_by_run"] = {name: round(ratio, 3) for name, ratio in ratios.items()}
             within = [ratio for run in own.values() if (ratio := goodput_within_run(run))]
-            if within and mode != "restart":  # That run repeats rollouts.
+            if within and mode not in ("restart", "run_dir"):  # These runs repeat rollouts.
                 modes[mode]["goodput_within_run"] = round(fmean(within), 3)
             kills = [kill for run in own.values() for kill in run["kills"]]
             for side in ("trainer", "server"):

@@ -52,7 +52,7 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
 
 def announce_trainer(args: Any) -> None:
     """Tell the benchmark which process to kill."""
-    number = args.trainer_cell.index if args.num_trainer_cells else args.rank
+    number = args.trainer_cell.index if (args.num_trainer_cells or 1) > 1 else args.rank
     Path(args.output_dir, f"trainer-{number}.pid").write_text(str(os.getpid()))
 
 
@@ -83,7 +83,10 @@ def write_prompts(path: Path, lengths: list[int]) -> None:
 def main(script: str, *given: str) -> None:
     from tests.chaos.testbed import job, on_ray, train_host
 
-    directory = Path(given[given.index("--output-dir") + 1], "job")
+    _, output, *rest = given
+    directory, before_script = Path(output, "job"), []
+    if "--as-run-dir" in rest:
+        before_script, given = ["--run-dir", output], tuple(word for word in rest if word != "--as-run-dir")
     if not directory.exists():
         job.make_job(directory, rollouts=0)
     gpus = CELLS if "--colocate" in given else CELLS + SERVERS
@@ -98,7 +101,7 @@ def main(script: str, *given: str) -> None:
         --custom-megatron-init-path paced_job.announce_trainer
         --custom-megatron-before-train-step-hook-path paced_job.pace_training"""
     options = job.options(directory, *live, *ours.split(), *given, gpus=CELLS, generates=True)
-    on_ray.main(str(gpus), "trainer_hooks.slime", script, *options)
+    on_ray.main(str(gpus), "trainer_hooks.slime", *before_script, script, *options)
 
 
 if __name__ == "__main__":
