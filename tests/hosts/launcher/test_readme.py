@@ -21,7 +21,7 @@ from trainer_hooks.events.log import read_events
 from trainer_hooks.runs.folders import TRACKER, tracked
 
 README = (Path(__file__).parents[3] / "README.md").read_text()
-TRAIN, STOP, RESUME, VIEW, EXPORT = re.search(r"(?s)```bash\n(bash scripts/.*?)```", README)[1].splitlines()
+TRAIN, STOP, RESUME, STATUS, VIEW, EXPORT = re.search(r"(?s)```bash\n(bash scripts/.*?)```", README)[1].splitlines()
 STOPPED = 130
 pytestmark = [
     pytest.mark.installed,
@@ -107,12 +107,16 @@ def test_a_start_a_stop_a_resume_the_dashboard_an_export_and_a_branch(tmp_path):
             with httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=60) as page:
                 assert "<title>" in page.get("").text and "stopped" in page.get("summary/0").text
 
+        running, log = user.types(STATUS, "first")
+        with running as status:
+            assert status.wait(LIMIT_S) == 75 and "stopped" in log.read_text()
+
         user.runs(EXPORT, "first")
         (file,) = tmp_path.glob("models/first/*.safetensors")
         exported, saved = load_file(file)["lm_head.weight"], weights(tmp_path / "runs/first/checkpoints", last)
         assert torch.equal(exported.float(), saved["output_layer.weight"][: len(exported)])
 
-        origin = re.search(r"`(--from \S+)`", README)[1].replace("OTHER:40", f"first:{last}")
+        origin = re.search(r"`(--from \S+)`", README)[1].replace("OTHER:39", f"first:{last}")
         end = user.trains_and_stops(TRAIN, "branch", origin)
         assert user.trained("branch")[-(end - last) :] == list(range(last + 1, end + 1))
         assert user.trained("first") == list(range(last + 1))
