@@ -81,6 +81,9 @@ def test_no_stand_in_for_a_framework_function_drops_unknown_arguments():
                     dropping.add(f"{path.name}: {getattr(node, 'name', 'lambda')}")
     assert dropping <= {
         "actor.py: lambda",  # An updater for a cell without engines.
+        "adapter.py: lambda",  # A preview skips these calls, as it does the two of preview.py.
+        "preview.py: _skip",
+        "preview.py: _end_at_connection",
         "background.py: end_if_killed",  # A signal handler.
         "cell_rank.py: load_shard",  # The driver has already divided the batch.
         "engine_guard.py: lambda",  # The calls of a dead engine.

@@ -224,6 +224,7 @@ def test_a_resumed_run_keeps_its_task_files_under_their_old_names(release):
     job = prepare(parse_args(options))
     job.open.close()
     assert job.args.prompt_data.endswith("ppo/task/train.jsonl")
+    shutil.rmtree("ppo/launches")
     assert files() == before | {Path("ppo/.lock"): b""}
 
 

@@ -315,14 +315,14 @@ def test_a_checkpoint_of_other_prompts_is_rejected(
 ) -> None:
     (tmp_path / "saved" / "rollout-0000003").mkdir(parents=True)
     position = {"prompts": "7 prompts", "content": "0", "shuffle": False, "day": "2026-07-26"}
-    state = {"shards": "TP 1, PP 1 and 1 ranks", "data": position}
+    state = {"shards": "TP 1, PP 1 and 1 ranks", "data": position | {"samples": 8, "groups": 4}}
     state |= {"run": "another", "rollout_id": 3, "version": 4, "steps": {}, "files": {}}
     (tmp_path / "saved" / "rollout-0000003" / "run.json").write_text(json.dumps(state))
     (line,) = refuse(
         capsys, "--hf-checkpoint", str(checkpoint), "--prompt-data", str(prompts), "--rm-type", "exact_match",
-        "--output-dir", str(tmp_path / "out"), "--load", str(tmp_path / "saved"),
+        "--output-dir", str(tmp_path / "out"), "--load", str(tmp_path / "saved"), "--save", str(tmp_path / "saved"),
     )  # fmt: skip
-    assert "--load" in line and "7 prompts" in line and "--prompt-data" in line
+    assert "7" in line and str(prompts) in line and "--on-data-change" in line
 
 
 def test_samples_of_an_earlier_run_are_kept_where_another_one_is_loaded(

@@ -101,9 +101,9 @@ def test_a_large_model_has_several_files_that_others_can_read(stored, monkeypatc
     [
         (dict(run="grpo", directory="model"), "is not an empty directory"),
         (dict(run="grpo", directory="prompts.jsonl"), "is not an empty directory"),
-        (dict(run="grpo:2"), r"only the checkpoints of the rollouts \[1, 3\]"),
+        (dict(run="grpo:2"), "are those of the rollouts 1, 3"),
         (dict(run="model"), "has no complete checkpoint"),
-        (dict(run="typo"), "no such directory"),
+        (dict(run="typo"), "is no directory"),
         (dict(run="grpo", base=None), "does not say where its base model is; .* --hf-checkpoint"),
         (dict(run="grpo", base="ppo"), "has no config.json"),
         (dict(run="grpo", base="other"), r"with which the run began in --hf-checkpoint"),
