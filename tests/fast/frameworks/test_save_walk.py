@@ -22,7 +22,7 @@ from trainer_hooks.runs.folders import tracked, tracker_of
 
 LAUNCHES = 12
 #: Together, these make every move and every fault, and undo a rollback that a resume would then overwrite.
-SEEDS = (*range(8), 9, 22, 23)
+SEEDS = (*range(10), 13, 22, 23)
 
 
 class Walk(CheckedScript):

@@ -147,7 +147,8 @@ class CheckedScript(Script):
             return "same choice"
         if self.wanted is not None:  # The critic's --load need not name the directory of that checkpoint.
             return "critic follows the rollback" if role == "critic" and rollout == self.wanted else None
-        if (self.is_disturbed or self.has_edited_tracker) and rollout == self.newest:
+        logged = self.record.origin[0] if self.record.origin and not self.points else self.newest
+        if (self.is_disturbed or self.has_edited_tracker) and rollout == logged:
             return "the log decides, and not the tracker file"
         if rollout == self.newest and not self.has_point(self.options["save"], rollout):
             return "its last checkpoint is in an earlier --save"
