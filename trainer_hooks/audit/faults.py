@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from trainer_hooks.audit.rules import Problems, Rules, cell_of
-from trainer_hooks.events.ledger import name_of
+from trainer_hooks.audit.rules import Problems, Rules
+from trainer_hooks.events.ledger import name_of, owner_of
 from trainer_hooks.events.log import Event
 
 
@@ -23,26 +23,26 @@ class FaultRules(Rules):
 
     def end(self, unfinished: bool) -> Problems:
         """Match each injected fault with its observation and with the death that it caused."""
-        events = self._events
         faults: dict[str, Event] = {}
-        for event in events:
+        for event in self._events:
             if event.kind == "fault_injected":
                 if event["fault"] in faults:
                     yield f"{event}: fault {event['fault']!r} is injected a second time"
                 faults[event["fault"]] = event
             elif event.kind == "fault_observed" and event["fault"] not in faults:
                 yield f"{event}: fault {event['fault']!r} is observed but was never injected"
-        observed = {event["fault"] for event in events if event.kind == "fault_observed"}
-        unexplained = [event for event in events if event.kind == "cell_dead"] if faults else []
+        observed = {event["fault"] for event in self._events if event.kind == "fault_observed"}
+        unexplained = [event for event in self._events if event.kind == "cell_dead"] if faults else []
         explained = []
         for name, fault in faults.items():
             if name not in observed:
                 yield f"fault {name!r} was injected and not observed"
             if not fault["kills"]:
                 continue
-            death = next((d for d in unexplained if d.seq > fault.seq and cell_of(d) == cell_of(fault)), None)
+            target = owner_of(fault.fields)
+            death = next((d for d in unexplained if d.seq > fault.seq and owner_of(d.fields) == target), None)
             if death is None:
-                yield f"fault {name!r} should have killed {name_of(cell_of(fault))}, which did not die"
+                yield f"fault {name!r} should have killed {name_of(target)}, which did not die"
             else:
                 unexplained.remove(death)
                 explained.append(death)
@@ -53,4 +53,5 @@ class FaultRules(Rules):
             if self.run.get("colocated") and colocated_death is not None:  # Both cells share their processes.
                 explained.remove(colocated_death)
                 continue
-            yield f"event {death.seq}: {name_of(cell_of(death))} died ({death['cause']}) without an injected fault"
+            who = name_of(owner_of(death.fields))
+            yield f"event {death.seq}: {who} died ({death['cause']}) without an injected fault"

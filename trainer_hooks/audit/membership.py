@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from trainer_hooks.audit.rules import CellKey, Problems, Rules, cell_of
+from trainer_hooks.audit.rules import Problems, Rules
 from trainer_hooks.cells.quorum import Attempt
-from trainer_hooks.events.ledger import name_of
+from trainer_hooks.events.ledger import Owner, name_of, owner_of
 from trainer_hooks.events.log import Event
 
 
@@ -15,11 +15,11 @@ class MembershipRules(Rules):
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
-        self._quorums: dict[str, tuple[int, set[tuple[CellKey, int]]]] = {}
+        self._quorums: dict[str, tuple[int, set[tuple[Owner, int]]]] = {}
         self._restored: set[str] = set()
-        self._dead: set[tuple[CellKey, int]] = set()
-        self._gone: set[tuple[CellKey, int]] = set()  # These incarnations are dead or suspended.
-        self._healed: set[tuple[CellKey, int]] = set()
+        self._dead: set[tuple[Owner, int]] = set()
+        self._gone: set[tuple[Owner, int]] = set()  # These incarnations are dead or suspended.
+        self._healed: set[tuple[Owner, int]] = set()
 
     def on_run_started(self, event: Event) -> None:
         """Forget the earlier driver's processes, because incarnation numbers may repeat. Quorum ids must keep increasing."""
@@ -59,17 +59,17 @@ class MembershipRules(Rules):
             yield f"{Attempt.from_dict(event.fields)} is opened to cells {cells}; quorum {quorum_id} is {expected}"
 
     def on_cell_dead(self, event: Event) -> Problems:
-        process = cell_of(event), event["incarnation"]
+        process = owner_of(event.fields), event["incarnation"]
         if process in self._dead:
-            yield f"{name_of(cell_of(event))} ({event['incarnation']}) dies a second time"
+            yield f"{name_of(owner_of(event.fields))} ({event['incarnation']}) dies a second time"
         self._dead.add(process)
         self._gone.add(process)
 
     def on_cell_suspended(self, event: Event) -> None:
-        self._gone.add((cell_of(event), event["incarnation"]))
+        self._gone.add((owner_of(event.fields), event["incarnation"]))
 
     def on_heal(self, event: Event) -> Problems:
-        process = cell_of(event), event["incarnation"]
+        process = owner_of(event.fields), event["incarnation"]
         if process in self._healed:
             yield f"cell {event['cell']} ({event['incarnation']}) is healed a second time"
         self._healed.add(process)

@@ -8,13 +8,6 @@ from collections.abc import Iterable, Iterator
 from trainer_hooks.events.log import Event
 
 Problems = Iterator[str]
-#: The role of a cell ("actor", "critic" or "rollout") and its index.
-CellKey = tuple[str, int]
-
-
-def cell_of(event: Event) -> CellKey:
-    """Return (role, index) of the cell that an event is about. The role of a server is "rollout"."""
-    return "rollout" if event.get("side") == "rollout" else event.get("role", "actor"), event["cell"]
 
 
 class Rules:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from trainer_hooks.audit.rules import CellKey, Problems, Rules, cell_of
-from trainer_hooks.events.ledger import name_of
+from trainer_hooks.audit.rules import Problems, Rules
+from trainer_hooks.events.ledger import Owner, name_of, owner_of
 from trainer_hooks.events.log import Event
 
 
@@ -18,13 +18,13 @@ class WeightRules(Rules):
         #: Maps (model, version) to the first cell that reported it and its checksum.
         self._checksums: dict[tuple[str, int], tuple[str, str]] = {}
         #: The latest version that each cell reported, or None if the cell has died since.
-        self._reported: dict[CellKey, int | None] = {}
+        self._reported: dict[Owner, int | None] = {}
         self._sent = -1
-        self._unproven: dict[CellKey, str] = {}
+        self._unproven: dict[Owner, str] = {}
 
     def on_weights(self, event: Event) -> Problems:
         model, version, checksum = event["model"], event["version"], event["checksum"]
-        who = name_of(cell_of(event))
+        who = name_of(owner_of(event.fields))
         first, expected = self._checksums.setdefault((model, version), (who, checksum))
         if checksum != expected:
             yield f"{model} version {version}: {who} has checksum {checksum}, {first} has {expected}"
@@ -42,8 +42,8 @@ class WeightRules(Rules):
 
     def on_cell_dead(self, event: Event) -> None:
         """Stop expecting a checksum from a cell that has died or was suspended."""
-        self._reported[cell_of(event)] = None
-        self._unproven.pop(cell_of(event), None)
+        self._reported[owner_of(event.fields)] = None
+        self._unproven.pop(owner_of(event.fields), None)
 
     on_cell_suspended = on_cell_dead
 

@@ -29,7 +29,7 @@ _RETURN_S = 3600.0
 
 def owner_of(fields: Mapping[str, Any]) -> Owner:
     """Return the (role, index) of the cell or server that an event is about, given the event's fields."""
-    if fields["side"] == "rollout":
+    if fields.get("side") == "rollout":  # A heal may name no side.
         return "rollout", fields["cell"]
     return fields.get("role", "actor"), fields["cell"]
 
