@@ -52,10 +52,10 @@ class Auditor:
     """Applies all rules to the events of a log in order, and can report on them at any point."""
 
     def __init__(self) -> None:
-        self._counts: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
         #: The problems that no later event can resolve. A report adds those that depend on where the log ends.
         self.problems: list[str] = []
-        self._groups = [rules(self._counts) for rules in _RULES]
+        self._groups = [rules(self.counts) for rules in _RULES]
         self._finished = self._is_stopped = False
 
     def see(self, event: Event) -> None:
@@ -63,7 +63,7 @@ class Auditor:
         if event.kind in ("run_started", "launch_ended"):
             self._is_stopped = event.get("outcome") == "stopped"
         self._finished = self._is_stopped or event.kind == "run_finished"
-        self._counts[event.kind] += 1
+        self.counts[event.kind] += 1
         for rules in self._groups:
             self.problems += [f"{event}: {problem}" for problem in rules.see(event)]
 
@@ -71,7 +71,7 @@ class Auditor:
         """Return the report on the events so far. `unfinished` is as in `audit`."""
         unfinished |= self._is_stopped
         problems = self.problems + [problem for rules in self._groups for problem in rules.end(unfinished)]
-        return AuditReport(problems, dict(sorted(self._counts.items())), self._finished)
+        return AuditReport(problems, dict(sorted(self.counts.items())), self._finished)
 
 
 def audit(

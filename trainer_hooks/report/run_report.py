@@ -22,7 +22,7 @@ from trainer_hooks.audit.report import Auditor
 from trainer_hooks.cells.supervision.health import DeathKind
 from trainer_hooks.events.account import PARTS, Account
 from trainer_hooks.events.log import Event
-from trainer_hooks.events.metrics_file import MetricsReader, Row, is_evaluation, supersede
+from trainer_hooks.events.metrics_file import MetricsReader, Row, standing_rollouts
 from trainer_hooks.events.run_reader import RunReader
 from trainer_hooks.events.run_state import State
 from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
@@ -108,15 +108,7 @@ def _shared_cause(death: Event) -> str:
 
 def rollout_rows(run: Path) -> list[Row]:
     """Return the line of `metrics.jsonl` for each trained rollout that a later line has not superseded."""
-    return _rollout_rows(MetricsReader(run))
-
-
-def _rollout_rows(metrics: MetricsReader) -> list[Row]:
-    rows: list[Row] = []
-    for row in metrics.read():
-        if not is_evaluation(row):
-            supersede(rows, row)
-    return rows
+    return standing_rollouts(MetricsReader(run).read())
 
 
 def count_lean(rows: Sequence[Row]) -> int:
@@ -170,25 +162,22 @@ def _describe_goodput(account: Account) -> str:
 
 def _findings(run: Path) -> Iterator[tuple[str, str]]:
     deaths: list[Event] = []
-    counts: Counter[str] = Counter()
     reader, auditor = RunReader(run), Auditor()
     for read in reader.read():  # A long run's log need not fit in memory.
         event = read if isinstance(read, Event) else reader.log.decode(read)
         if event.kind in DEATHS:
             deaths.append(event)
-        counts[event.kind] += 1
         auditor.see(event)
     if (state := reader.state(time.time())) is None:
         raise ValueError("events.jsonl has no event")
     account = reader.account(state)
-    rows = _rollout_rows(metrics := MetricsReader(run))
-    if counts["restored"]:  # The file keeps the rollouts that were rolled back until they are trained again.
+    metrics = MetricsReader(run)
+    rows = standing_rollouts(metrics.read())
+    if auditor.counts["restored"]:  # The file keeps the rollouts that were rolled back until they are trained again.
         rows = [row for row in rows if row["rollout_id"] < state.rollouts]
-    yield (
-        "Progress",
-        f"{_describe_state(state, account.unsaved)}; launches: {counts['run_started']}, rollouts: {state.rollouts}",
-    )
-    verdict = verdict_of(auditor, counts.total(), is_under_way=state.is_under_way)
+    launches = auditor.counts["run_started"]
+    yield "Progress", f"{_describe_state(state, account.unsaved)}; launches: {launches}, rollouts: {state.rollouts}"
+    verdict = verdict_of(auditor, reader.log.count, is_under_way=state.is_under_way)
     problems = f"**problems: {verdict.problems}**; `megatron-rollout audit` lists them"
     yield "Audit", problems if verdict.problems else "clean"
     for note in verdict.notes:

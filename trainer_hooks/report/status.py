@@ -20,7 +20,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from trainer_hooks.events.metrics_file import MetricsReader, Row, is_evaluation, supersede
+from trainer_hooks.events.metrics_file import MetricsReader, is_evaluation, standing_rollouts
 from trainer_hooks.events.run_reader import RunReader
 from trainer_hooks.events.run_state import State
 from trainer_hooks.failures import reject
@@ -59,14 +59,12 @@ def read_status(run: Path) -> Status:
     if (state := reader.state(time.time())) is None:
         raise ValueError("its event log is empty")
     account = reader.account(state)
-    rollouts: list[Row] = []
+    rows = MetricsReader(run).read()
     held_out = reader.progress.held_out_rewards()
-    for row in MetricsReader(run).read():
-        if not is_evaluation(row):
-            supersede(rollouts, row)
-        elif row["rollout_id"] <= state.rollouts:  # The built-in trainer's evaluation precedes its rollout.
+    for row in filter(is_evaluation, rows):
+        if row["rollout_id"] <= state.rollouts:  # The built-in trainer's evaluation precedes its rollout.
             held_out = {"reward": row["eval/reward"]}
-    rewards = [row.get("rollout/reward") for row in rollouts if row["rollout_id"] < state.rollouts]
+    rewards = [row.get("rollout/reward") for row in standing_rollouts(rows) if row["rollout_id"] < state.rollouts]
     options = None
     for launch in read_launches(run)[-1:]:
         options = launch.options | ({"data": str(launch.data["content"])[:12]} if "content" in launch.data else {})
