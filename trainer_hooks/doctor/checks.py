@@ -51,9 +51,7 @@ def check_server(facts: Facts) -> Iterator[Finding]:
         yield Finding(ERROR, "servers", facts["error"], _INSTALL)
         return
     unmet = "; ".join(f"needs {pin} (found: {installed})" for pin, installed in facts["unmet_pins"].items())
-    versions = f"megatron-rollout {facts['plugin']}, torch {facts['torch']}"
-    if megatron_core := facts.get("megatron_core"):  # The probe of an earlier release does not report it.
-        versions += f", megatron-core {megatron_core}"
+    versions = f"megatron-rollout {facts['plugin']}, torch {facts['torch']}, megatron-core {facts['megatron_core']}"
     yield _outcome("servers", unmet, versions, _INSTALL)
     if not unmet:
         yield _outcome("engine", facts["engine"], "the engine and the HTTP server can be imported", _INSTALL)
@@ -132,11 +130,9 @@ def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
         yield Finding(WARNING, "NCCL", "its version could not be read", "Compare the output of NCCL_DEBUG=VERSION.")
         return
     trainer_nccl, server_nccl = dotted(trainer["nccl"]), dotted(server["nccl"])
-    mismatch = (
-        ""
-        if trainer_nccl == server_nccl
-        else f"the trainer has {trainer_nccl} and the servers have {server_nccl}; broadcasts need the same"
-    )
+    if trainer_nccl == server_nccl:
+        yield Finding(OK, "NCCL", f"{trainer_nccl} in both environments")
+        return
+    text = f"the trainer has {trainer_nccl} and the servers have {server_nccl}; broadcasts need the same"
     package = f"nvidia-nccl-cu{str(server['cuda']).partition('.')[0]}=={trainer_nccl}"
-    remedy = f"Run: uv pip install --no-config --python {python} {package}"
-    yield _outcome("NCCL", mismatch, f"{trainer_nccl} in both environments", remedy)
+    yield Finding(ERROR, "NCCL", text, f"Run: uv pip install --no-config --python {python} {package}")
