@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import zipfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -45,7 +45,8 @@ def find_dumps(paths: Sequence[Path]) -> list[Path]:
 
 def _dumps_in(directory: Path) -> list[Path]:
     for pattern in _DUMP_PATTERNS:
-        dumps = _in_order(path for path in directory.glob(pattern) if not re.search(r"eval_\d+", path.name))
+        dumps = [path for path in directory.glob(pattern) if not re.search(r"eval_\d+", path.name)]
+        dumps.sort(key=lambda path: [int(number) for number in _NUMBER.findall(str(path))])
         # The paths of one recording differ only in the rollout's number.
         first_of_each = {_NUMBER.sub("", str(path)): path for path in reversed(dumps)}
         if len(first_of_each) > 1:
@@ -54,10 +55,6 @@ def _dumps_in(directory: Path) -> list[Path]:
         if dumps:
             return dumps
     raise ValueError(f"{directory}: it has no dumps; record some rollouts with --save-debug-rollout-data")
-
-
-def _in_order(paths: Iterable[Path]) -> list[Path]:
-    return sorted(paths, key=lambda path: [int(number) for number in _NUMBER.findall(str(path))])
 
 
 def read_settings(dump: Path) -> RunSettings | None:

@@ -18,9 +18,9 @@ from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_
 from trainer_hooks.frameworks.servers.drafts import makes_ngram_drafts
 
 SGLANG, MEGATRON = "sglang", "megatron"
-#: What slime gives every server and its router, as far as it matters here.
 #: The options that turn off our n-gram drafts. A comparison has only those that its command line gives.
 _DRAFTS_ON = dict.fromkeys(("no_rollout_drafts", "deterministic", "sglang_enable_deterministic_inference"), False)
+#: What slime gives every server and its router, as far as it matters here.
 _SERVER_FLAGS = ("--host", "127.0.0.1", "--trust-remote-code", "--skip-server-warmup", "--enable-metrics")
 _ROUTER_FLAGS = (
     *("--host", "127.0.0.1", "--prometheus-host", "127.0.0.1", "--log-level", "warn"),
@@ -82,15 +82,9 @@ class Engine:
 
     def router_command(self, urls: Sequence[str], port: int, metrics_port: int) -> list[str]:
         """Return the command line of the router in front of the servers at `urls`."""
+        program = [*self.router_python, "-m", "sglang_router.launch_router"]
         addresses = ["--port", str(port), "--prometheus-port", str(metrics_port), "--worker-urls", *urls]
-        return [
-            *self.router_python,
-            "-m",
-            "sglang_router.launch_router",
-            *_ROUTER_FLAGS,
-            *self.router_flags,
-            *addresses,
-        ]
+        return [*program, *_ROUTER_FLAGS, *self.router_flags, *addresses]
 
 
 def add_server_options(parser: argparse.ArgumentParser) -> None:

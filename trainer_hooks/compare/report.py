@@ -120,10 +120,6 @@ def shared_text(report: Mapping[str, Any]) -> str:
     return _ABSOLUTE_PATH.sub(lambda path: names.setdefault(path[0], f"PATH{len(names) + 1}"), text)
 
 
-def _replays(comparison: Comparison, engine: Engine) -> list[Replay]:
-    return [replay for turns in comparison.rounds for replay in turns.replays[engine.name]]
-
-
 def _like_recorded(comparison: Comparison) -> Engine | None:
     """Return the engine whose replays are checked against the recorded run's times, or None if there is none.
 
@@ -135,7 +131,7 @@ def _like_recorded(comparison: Comparison) -> Engine | None:
 
 def _engine_entry(comparison: Comparison, engine: Engine, times: Times) -> dict[str, Any]:
     findings = comparison.findings[engine.name]
-    replays = _replays(comparison, engine)
+    replays = [replay for turns in comparison.rounds for replay in turns.replays[engine.name]]
     ratio = speed_ratio(times[engine.name], times[comparison.engines[0].name])
     return {
         "rollout_s": fmean(times[engine.name]),
@@ -204,8 +200,8 @@ def _warnings(comparison: Comparison) -> Iterator[str]:
             "running servers got the same prompts in several rounds, which favors speculative decoding; "
             f"give {comparison.needed_dumps} dumps"
         )
-    if names := list(comparison.settings.not_followed):
-        yield f"the replay does not follow {', '.join(names)}, so its load may differ from the run's"
+    if options := comparison.settings.not_followed:
+        yield f"the replay does not follow {', '.join(options)}, so its load may differ from the run's"
 
 
 def _advice(verdict: Verdict, baseline: Engine, failed: Engine | None) -> str:

@@ -16,7 +16,7 @@ from typing import Any
 
 from trainer_hooks.compare.budget import Budget
 from trainer_hooks.compare.client import Client, Replay, ServerError
-from trainer_hooks.compare.engines import SGLANG, Engine
+from trainer_hooks.compare.engines import Engine
 from trainer_hooks.compare.load import Load, OverSampling, Rollout
 from trainer_hooks.compare.recording import SCORED_SAMPLES, Recording
 from trainer_hooks.compare.scoring import has_another_tokenizer, logprob_difference
@@ -48,17 +48,17 @@ class Settings:
     sampling: Mapping[str, Any]
     rounds: int
     seconds: float
-    share: float = 1.0
-    checkpoint: str | None = None
-    api_key: str = ""
-    routed_experts: bool = False
-    flush_running: bool = False
-    verbose: bool = False
-    rollouts: int = 1
-    over_sampling: OverSampling = field(default_factory=OverSampling)
-    recorded_kind: str = SGLANG
-    not_followed: Sequence[str] = ()
-    log_stem: Path = Path("compare")
+    share: float
+    checkpoint: str | None
+    api_key: str
+    routed_experts: bool
+    flush_running: bool
+    verbose: bool
+    rollouts: int
+    over_sampling: OverSampling
+    recorded_kind: str
+    not_followed: Sequence[str]
+    log_stem: Path
 
 
 @dataclass

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import psutil
@@ -162,14 +162,13 @@ class Servers(contextlib.ExitStack):
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    def save_logs(self, stem: Path) -> list[Path]:
-        """Save the output of the processes that have ended, or else of all, in files whose paths begin with `stem`."""
+    def save_logs(self, stem: Path) -> Iterator[Path]:
+        """Save the output of the processes that have ended, or else of all, and yield the paths, which begin with `stem`."""
         ended = [process for process in self._processes if process.has_ended]
-        paths = {
-            process: Path(f"{stem}-{process.name.removeprefix('the ').replace(' ', '-')}.log")
-            for process in self._processes
-        }
-        return [paths[process] for process in ended or self._processes if process.save_output(paths[process])]
+        for process in ended or self._processes:
+            path = Path(f"{stem}-{process.name.removeprefix('the ').replace(' ', '-')}.log")
+            if process.save_output(path):
+                yield path
 
     def _spawn(self, name: str, command: Sequence[str]) -> None:
         inherited = {key: value for key, value in os.environ.items() if key not in (TOKEN_VARIABLE, REPLACES_SGLANG)}
