@@ -1,7 +1,3 @@
-"""The entry point of `python -m trainer_hooks.audit`."""
-
-from __future__ import annotations
-
 import signal
 import sys
 

@@ -59,7 +59,6 @@ class Auditor:
         self._finished = self._is_stopped = False
 
     def see(self, event: Event) -> None:
-        """Check the next event."""
         if event.kind in ("run_started", "launch_ended"):
             self._is_stopped = event.get("outcome") == "stopped"
         self._finished = self._is_stopped or event.kind == "run_finished"

@@ -49,7 +49,6 @@ class SampleTable:
         chunk[offset] = value
 
     def count_nonzero(self) -> int:
-        """Return the number of samples whose value is not 0."""
         return sum(len(chunk) - chunk.count(0) for chunk in self._chunks.values())
 
 
@@ -66,6 +65,5 @@ class SampleLists:
         return range(start, start + self._file.write(marshal.dumps(list(samples))))
 
     def get(self, handle: range) -> list[SampleId]:
-        """Read back the list that `put` stored."""
         self._file.seek(handle.start)
         return marshal.loads(self._file.read(len(handle)))

@@ -114,7 +114,6 @@ class Ledger:
             self.see(event)
 
     def see(self, event: Event) -> None:
-        """Update the ledger with the next event of the run."""
         if event.kind == "run_started":
             self.end_service()
         self.now = max(self.now, event.time)

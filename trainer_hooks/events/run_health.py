@@ -70,7 +70,6 @@ class RunHealth:
         self._lost_rollouts: dict[int, range] = {}
 
     def see(self, event: Event) -> None:
-        """Account for the next event."""
         self.ledger.see(event)
         kind = event.kind
         if not self._account.spans:
@@ -230,9 +229,8 @@ class RunHealth:
 
     def _on_checkpoint(self, event: Event) -> None:
         self._unsaved_from |= {role: step[0] + 1 for role, step in event["steps"].items() if step is not None}
-        if (
-            began := event.time - event.get("seconds", math.inf)
-        ) >= self._worked_at:  # A launch's last save has no phase.
+        began = event.time - event.get("seconds", math.inf)
+        if began >= self._worked_at:  # A launch's last save has no phase.
             self._account.add_phase(Period("save", began, event.time, is_logged=True))
             self._left_at = min(self._left_at, began)
 

@@ -77,7 +77,6 @@ class RunState:
         self._trained: dict[int, Counter[str]] = defaultdict(Counter)
 
     def see(self, event: Event) -> None:
-        """Account for the next event."""
         kind = event.kind
         if kind in PER_CELL_KINDS or (kind == "refit" and event["ok"] and self._working_since is not None):
             return

@@ -44,9 +44,8 @@ def migrate_run_state(state: dict[str, Any], path: Path) -> None:
         state["data"]["prompts"] = int(count.removesuffix(" prompts"))
     state.setdefault("kl_loss_type", "k1")  # The default up to 5eb94af.
     state.setdefault("task_defaults", {"grpo": _RECIPE, "ppo": _RECIPE | _PPO_CHANGES})
-    state.setdefault(
-        "options", state.get("optimizer", {})
-    )  # 0.7.0 recorded only the optimizer's, and earlier ones none.
+    # 0.7.0 recorded only the optimizer's options, and earlier releases none.
+    state.setdefault("options", state.get("optimizer", {}))
     if "day" in state["data"]:
         return
     state["tool_key"] = ""  # That release ignored the tools column, and the prompts must not change.

@@ -1,5 +1,3 @@
-"""The entry point of `python -m trainer_hooks.report`."""
-
 import sys
 
 from trainer_hooks.report.trial_report import main

@@ -1,5 +1,3 @@
-"""The entry point of `python -m trainer_hooks.view`."""
-
 import sys
 
 from trainer_hooks.view.dashboard import main

@@ -78,7 +78,6 @@ class AuditProcess:
         return message.get("under_way" if is_under_way else "ended", message or None)
 
     def close(self) -> None:
-        """End the process."""
         self._process.kill()
         self._listener.join(5)
 
