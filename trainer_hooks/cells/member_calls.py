@@ -6,7 +6,7 @@ which is passed to the caller.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from trainer_hooks.cells.quorum import NoLiveCells
@@ -22,20 +22,20 @@ def last_result(cell: Cell, actor: Any) -> Any:
     return actor.last_result.remote()
 
 
-class MemberCalls:
-    """Implements the methods of `Membership` that call all ranks of some cells. The arguments are documented there.
+class MemberCalls(Fleet):
+    """A fleet of trainer cells whose ranks can be called together. It is the base of `Membership`."""
 
-    Attributes:
-        last_loss: The most recent cell that died while it held the training state.
-    """
+    #: The most recent cell that died while it held the training state.
+    last_loss: Cell | None = None
 
-    def __init__(self, fleet: Fleet) -> None:
-        self.last_loss: Cell | None = None
-        self._fleet = fleet
+    @property
+    def live(self) -> list[Cell]:
+        """Cells that hold the run's state, by index."""
+        return self.those(State.READY)
 
     def lost_state(self) -> NoLiveCells:
         """Return the error for the loss of the last live cell, with the cause of its death."""
-        message = f"no {self._fleet.role} cell holds the run's state any more"
+        message = f"no {self.role} cell holds the run's state any more"
         if (cell := self.last_loss) is None or cell.cause is None:
             return NoLiveCells(message)
         return NoLiveCells(f"{message} (cell {cell.index} was the last: {cell.cause})", cell.cause.diagnosis)
@@ -43,13 +43,16 @@ class MemberCalls:
     def by_cell(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
     ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """Run `call` on every rank of the cells, and return (results by rank, first error), each keyed by cell index."""
+        """Run a call on all ranks of `cells`. Return ({cell: results by rank}, {cell: first error}).
+
+        If a connection breaks, this returns only once the cell answers again or is dead.
+        """
 
         def request(cell: Cell) -> Requests:
             return {rank: call(cell, actor) for rank, actor in enumerate(cell.actors)}
 
         results, errors = {}, {}
-        for cell, answers in collect(cells, request, timeout_s, failed=failed, died=self._fleet.mark_dead).items():
+        for cell, answers in collect(cells, request, timeout_s, failed=failed, died=self.mark_dead).items():
             error = first_error(answers)
             if error is None:
                 results[cell.index] = answers
@@ -59,11 +62,14 @@ class MemberCalls:
                 self.died(cell)
         return results, errors
 
-    def work(self, cells: Sequence[Cell], call: Call, timeout_s: float, again: Call) -> dict[int, list[Any]]:
-        """Run `call` on every rank of the cells, and return the results of the cells that survive it.
+    def work(
+        self, cells: Sequence[Cell], call: Call, timeout_s: float, *, again: Call | None = None
+    ) -> dict[int, list[Any]]:
+        """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
 
-        A cell whose error concerns its GPU or memory is marked dead. An error that does not come from a death is
-        raised. If only the connection to a live cell broke, `again` is called on that cell instead.
+        An error that is not a death is raised, because it would recur on every cell. A CUDA or out-of-memory error
+        counts as a death, and raises NoLiveCells if it kills the last live cell. A cell whose connection breaks gets
+        the call `again`, by default the same one.
         """
         results, failed = self.by_cell(cells, call, timeout_s)
         for cell in cells:
@@ -72,11 +78,11 @@ class MemberCalls:
             error = failed[cell.index]
             if is_interrupted(error):
                 if cell.alive:
-                    results |= self.work([cell], again, timeout_s, again)
+                    results |= self.work([cell], again or call, timeout_s)
                 continue
             if diagnose(error).ends_cell:
-                self._fleet.mark_dead(cell, death_by(DeathKind.EXCEPTION, error))
-                if cell.ready_at and not self._fleet.those(State.READY):
+                self.mark_dead(cell, death_by(DeathKind.EXCEPTION, error))
+                if cell.ready_at and not self.live:
                     raise self.lost_state() from error
                 continue
             if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
@@ -92,13 +98,20 @@ class MemberCalls:
         def ping(cell: Cell) -> Requests:
             return {rank: actor.beat.remote() for rank, actor in enumerate(cell.actors)}
 
-        collect(
-            [cell],
-            ping,
-            self._fleet.timeouts.outage_s,
-            failed=lambda *_: None,
-            died=self._fleet.mark_dead,
-            repeat=True,
-        )
-        self._fleet.settle()
+        collect([cell], ping, self.timeouts.outage_s, failed=lambda *_: None, died=self.mark_dead, repeat=True)
+        self.settle()
         return not cell.alive
+
+    def on_all(self, call: Callable[[Any], Any], timeout_s: float) -> dict[int, list[Any]]:
+        """Run `call(actor)` on every live cell, and return the survivors' results by cell and rank."""
+        return self.work(self.live, lambda _, actor: call(actor), timeout_s)
+
+    def on_one(self, call: Callable[[Any], Any], timeout_s: float) -> tuple[Cell, list[Any]]:
+        """Run `call(actor)` on one live cell, or on the next if it dies. Return (cell, results by rank).
+
+        Raises NoLiveCells if none is left.
+        """
+        while live := self.live:
+            if results := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
+                return live[0], results[live[0].index]
+        raise self.lost_state()

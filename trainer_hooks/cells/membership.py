@@ -14,15 +14,14 @@ from weakref import WeakSet
 
 from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
-from trainer_hooks.cells.member_calls import MemberCalls
-from trainer_hooks.cells.member_calls import last_result as last_result
+from trainer_hooks.cells.member_calls import MemberCalls, last_result
 from trainer_hooks.cells.partitions import PROBE_EVERY, Partitions
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
-from trainer_hooks.cells.supervision.calls import Call, Failed
+from trainer_hooks.cells.supervision.calls import Call
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.errors import death_by, rank_of
-from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
+from trainer_hooks.cells.supervision.fleet import Cell, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted, is_link_error
 from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.pace import HangTimeouts
@@ -36,7 +35,7 @@ _TRIES = 3
 _POLL_S = 0.5
 
 
-class Membership(Fleet):
+class Membership(MemberCalls):
     """Keeps the cells that hold a model's training state connected, and admits replacements.
 
     Args:
@@ -100,7 +99,6 @@ class Membership(Fleet):
         self._heals = itertools.count(1)
         self._partitions = Partitions(self)
         self._served: Counter[int] = Counter()
-        self._calls = MemberCalls(self)
         super().__init__(
             "trainer",
             range(num_cells),
@@ -118,11 +116,6 @@ class Membership(Fleet):
             if cell.incarnation == 1:  # A replacement has loaded nothing.
                 self.holds_state(cell)
 
-    @property
-    def live(self) -> list[Cell]:
-        """Cells that hold the run's state, by index."""
-        return self.those(State.READY)
-
     def _empty(self) -> list[Cell]:
         """Return the replacements that are up and may be healed now."""
         return [cell for cell in self.those(State.EMPTY) if not self.stays_out(cell.index)]
@@ -133,7 +126,7 @@ class Membership(Fleet):
             if cause.kind is DeathKind.HANG:
                 self.pace.note_alarm(cell)
             if cell.ready_at:
-                self._calls.last_loss = cell
+                self.last_loss = cell
         if cell in self.members:
             self._abort(f"cell {cell.index} is dead: {why}")
         self.on_down(cell, why)
@@ -276,7 +269,7 @@ class Membership(Fleet):
             self.heal_replacements()
             self.settle()
             if not self.live:
-                raise self._calls.lost_state()
+                raise self.lost_state()
             with self.changed:
                 missing = self.coming(soon=soon) or self._empty()  # One may have just started.
                 awaited = [] if soon else self._recently_lost()
@@ -427,44 +420,6 @@ class Membership(Fleet):
             elif cell.alive:
                 for actor in cell.actors:
                     actor.abort_cross_cell.remote(reason, number)
-
-    def by_cell(
-        self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
-    ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """Run a call on all ranks of `cells`. Return ({cell: results by rank}, {cell: first error}).
-
-        If a connection breaks, this returns only once the cell answers again or is dead.
-        """
-        return self._calls.by_cell(cells, call, timeout_s, failed)
-
-    def work(
-        self, cells: Sequence[Cell], call: Call, timeout_s: float, *, again: Call | None = None
-    ) -> dict[int, list[Any]]:
-        """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
-
-        An error that is not a death is raised, because it would recur on every cell. A CUDA or out-of-memory error
-        counts as a death, and raises NoLiveCells if it kills the last live cell. A cell whose connection breaks gets
-        the call `again`, by default the same one.
-        """
-        return self._calls.work(cells, call, timeout_s, again or call)
-
-    def died(self, cell: Cell) -> bool:
-        """Ping every rank after a failed call, and return whether the cell is dead."""
-        return self._calls.died(cell)
-
-    def on_all(self, call: Callable[[Any], Any], timeout_s: float) -> dict[int, list[Any]]:
-        """Run `call(actor)` on every live cell, and return the survivors' results by cell and rank."""
-        return self.work(self.live, lambda _, actor: call(actor), timeout_s)
-
-    def on_one(self, call: Callable[[Any], Any], timeout_s: float) -> tuple[Cell, list[Any]]:
-        """Run `call(actor)` on one live cell, or on the next if it dies. Return (cell, results by rank).
-
-        Raises NoLiveCells if none is left.
-        """
-        while live := self.live:
-            if results := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
-                return live[0], results[live[0].index]
-        raise self._calls.lost_state()
 
     def save_on_one(
         self,

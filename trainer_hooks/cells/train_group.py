@@ -23,8 +23,9 @@ from typing import Any
 
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.integrity import diverged
-from trainer_hooks.cells.membership import Membership, last_result
-from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
+from trainer_hooks.cells.member_calls import last_result
+from trainer_hooks.cells.membership import Membership
+from trainer_hooks.cells.quorum import Attempt, NoLiveCells, Step, Vote
 from trainer_hooks.cells.quorum import NoCellCanGoOn as NoCellCanGoOn
 from trainer_hooks.cells.quorum import StepFailed as StepFailed
 from trainer_hooks.cells.rejoin import Rejoin
@@ -74,7 +75,6 @@ class TrainGroup(Membership):
     """Trains one model in several cells, any of which may fail.
 
     Args:
-        make_actors: Creates the `CellRank` actors of a cell.
         split: `split(data, cells)` returns one `Share` per cell.
         rebalance: Let measured speeds change the shards. Stragglers get smaller ones, whose relative sizes `split` gets
             as a third argument. A batch also waits for a replacement, or starts over with one, if it then ends sooner.
@@ -90,11 +90,7 @@ class TrainGroup(Membership):
         role: str,
         make_actors: Callable[[int], Sequence[Any]],
         *,
-        num_cells: int,
         split: Callable[..., Sequence[Share]],
-        arbiter: Arbiter,
-        store: str,
-        wait: bool = False,
         rebalance: bool = False,
         **fleet: Any,
     ) -> None:
@@ -115,7 +111,7 @@ class TrainGroup(Membership):
         self._attempts = 0
         self._turn = 0  # How many times the driver has requested votes in this attempt.
         self._link_failures = 0
-        super().__init__(role, make_actors, num_cells=num_cells, arbiter=arbiter, store=store, wait=wait, **fleet)
+        super().__init__(role, make_actors, **fleet)
 
     def split(self, data: Any) -> dict[int, tuple[Share, Any]]:
         """Split `data` among the quorum, and return {cell: (its shard, [Ray reference to the shard's data])}.

@@ -85,9 +85,8 @@ def in_a_step(error):
 
 
 def in_the_last_cell(cause):
-    calls = MemberCalls(SimpleNamespace(role="actor"))
-    calls.last_loss = Cell(0, cause=cause if isinstance(cause, DeathCause) else death_by(DeathKind.EXCEPTION, cause))
-    return calls.lost_state()
+    cell = Cell(0, cause=cause if isinstance(cause, DeathCause) else death_by(DeathKind.EXCEPTION, cause))
+    return MemberCalls.lost_state(SimpleNamespace(role="actor", last_loss=cell))
 
 
 def ends_after(first, second, rollouts=(4, 4)):
