@@ -49,7 +49,11 @@ class Job:
         return self.spares.create(requests, ranks)
 
     def warm(self, count):
-        return wait_for(lambda: len(found := self.spares.warm()) == count and found, 120)
+        def warm_actors():
+            with self.spares._lock:
+                return [spare.actor for spares in self.spares._idle.values() for spare in spares if spare.warm]
+
+        return wait_for(lambda: len(found := warm_actors()) == count and found, 120)
 
     def __enter__(self):
         return self

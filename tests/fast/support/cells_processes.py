@@ -281,7 +281,7 @@ class _Cell:
 
         self.group.piece_bytes = chunk_bytes
         try:
-            nbytes = receive_state(self.group, peer, load)
+            nbytes = receive_state(self.group, peer, load, into=None, read_back=lambda: self.state)
         except ValueError:
             self.group.close()
             raise
@@ -331,7 +331,7 @@ def _transfer(group: Any, state: Any, load: Any, **options: Any) -> None:
 def sent(state: Any) -> Any:
     """Return `state` as another process would receive it."""
     arrived: list[Any] = []
-    _transfer(BothEnds(), state, arrived.append)
+    _transfer(BothEnds(), state, arrived.append, into=None, read_back=lambda: arrived[0])
     return arrived[0]
 
 

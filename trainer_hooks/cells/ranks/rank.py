@@ -112,23 +112,18 @@ class CellRank(CellProcess):
         """Advance the progress counter, which tells the driver that this rank is not hanging."""
         self.progress += 1
 
-    def watch_model(self, model: torch.nn.Module, *, alone: bool = False, lockstep: bool = False) -> None:
+    def watch_model(self, model: torch.nn.Module, *, lockstep: bool = False) -> None:
         """Count the model's forward and backward passes as progress, and include it in the weight fingerprint.
 
-        With either option, the cell abandons a step that has failed elsewhere at the next micro-batch, instead of
-        finishing it and voting.
-
         Args:
-            alone: This rank is its whole cell.
-            lockstep: All ranks of the cell run Megatron's schedules together, with equally many micro-batches.
+            lockstep: All ranks of the cell run Megatron's schedules together, with equally many micro-batches. The cell
+                then abandons a step that has failed elsewhere at the next micro-batch, instead of finishing it.
         """
 
         def forward(module: Any, inputs: Any, output: Any) -> None:
             self.moved()
             if torch.is_grad_enabled():
                 fault_point("forward")
-                if alone:
-                    self._group().check()
             loss = output[0] if isinstance(output, tuple) else output
             if isinstance(loss, torch.Tensor) and loss.requires_grad:
                 loss.register_hook(backward)

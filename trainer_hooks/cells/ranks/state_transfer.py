@@ -92,19 +92,14 @@ def send_state(group: CrossCellGroup, peer: int, state: Any) -> int:
 
 
 def receive_state(
-    group: CrossCellGroup,
-    peer: int,
-    load: Callable[[Any], None],
-    *,
-    into: Any = None,
-    read_back: Callable[[], Any] | None = None,
+    group: CrossCellGroup, peer: int, load: Callable[[Any], None], *, into: Any, read_back: Callable[[], Any]
 ) -> int:
     """Receive the state that cell rank `peer` sends, pass it to `load`, and return its size in bytes.
 
     Args:
         into: This rank's current state. Tensors with the same path and layout as the sender's are overwritten in place,
             and are undefined after a failure. Memory is allocated only for the others.
-        read_back: Returns this rank's state after `load`. With it, the checksums cover the loading as well as the transfer.
+        read_back: Returns this rank's state after `load`, so that the checksums cover the loading as well as the transfer.
 
     Raises:
         GroupError: The transfer failed, or a checksum differs from the sender's.
@@ -126,11 +121,8 @@ def receive_state(
     if zlib.crc32(blob) != crc:
         raise GroupError("the heal failed its checksum: the state's metadata was corrupted in transit")
     state, expected = _Unpickler(blob, [receive(buffer(*entry)) for entry in manifest]).load()
-    if read_back is None:
-        _verify(state, expected)
     load(state)
-    if read_back is not None:
-        _verify(read_back(), expected)
+    _verify(read_back(), expected)
     group.send(torch.ones(1), peer)
     return length + sum(size for size, _, _ in manifest)
 

@@ -167,11 +167,6 @@ class WarmSpares:
             ray.wait(calls, num_returns=len(calls), timeout=timeout_s)
         return actors
 
-    def warm(self) -> list[Any]:
-        """Return the idle spares that have finished their imports."""
-        with self._lock:
-            return [spare.actor for spares in self._idle.values() for spare in spares if spare.warm]
-
     def close(self) -> None:
         """Kill the idle spares and start no more. Ray also kills them when this process dies."""
         atexit.unregister(self.close)
