@@ -7,7 +7,7 @@ In reading order:
     connectivity          stalled exchanges and cells that are cut off
     train_group, quorum   optimizer steps; votes and commits
     retries               whether an error stays with a cell or follows its samples
-    stragglers, integrity slow cells; diverged weights
+    stragglers, votes     slow cells; failed cells and diverged weights
     refit                 weight updates in the built-in trainer
     ranks/                what runs inside a trainer cell; begin with `rank`
 

@@ -56,7 +56,7 @@ class DeadlockWatch:
 
     def check(self, members: Sequence[Cell], now: float, limit_s: float) -> None:
         """Abort if the members have only waited for each other for `limit_s`. Call this after each round of heartbeats."""
-        activities = {cell.heartbeat.activity for cell in members if cell.heartbeat is not None and cell.alive}
+        activities = {cell.heartbeat.pulse.activity for cell in members if cell.heartbeat is not None and cell.alive}
         if HELD_UP not in activities or "working" in activities:
             self._since = None
         elif self._since is None:

@@ -150,7 +150,7 @@ class FaultPlan:
         target = actors[0] if fault.side == "rollout" else actors[-1]
         armed = target.arm_fault.remote(moment or fault.moment, fault.how)
         if moment is None:
-            _wait_for(armed)
+            ray.wait([armed], timeout=_ARMED_S)
 
     def _observe(self, event: Event) -> None:
         """Check whether an event shows that an injected fault was detected."""
@@ -158,10 +158,6 @@ class FaultPlan:
             if _shows(event, self._injected[name]):
                 self._observed.add(name)
                 self._log.append("fault_observed", fault=name, seconds=event.time - self._injected[name].time)
-
-
-def _wait_for(call: Any) -> None:
-    ray.wait([call], timeout=_ARMED_S)
 
 
 def _shows(event: Event, injected: Event) -> bool:

@@ -125,17 +125,14 @@ class Ballot:
 
     def vote(self, vote: Vote, timeout_s: float) -> bool:
         """Cast a vote and return whether the step is committed. Raises TimeoutError if no decision arrives."""
-        self._cast(vote)
+        self.cast(vote)
         try:
             return self._decisions.get(timeout=timeout_s)
         except queue.Empty:
             raise TimeoutError(f"the driver sent no decision on step {vote.position} within {timeout_s:g} s") from None
 
-    def end(self, vote: Vote) -> None:
-        """Cast the closing vote after the work has finished or failed."""
-        self._cast(vote)
-
-    def _cast(self, vote: Vote) -> None:
+    def cast(self, vote: Vote) -> None:
+        """Cast a vote without waiting for a decision, such as the closing vote after the work has finished or failed."""
         with self._changed:
             self._votes.append(vote)
             self._changed.notify_all()

@@ -121,7 +121,7 @@ class RecoveryDeadline:
             is_used_up = stalled_s > max(self._timeouts.recovery_s, SLOWEST * self._longest_s)
             reason = f"has failed {len(self._failed_at)} times in {stalled_s:.0f} s, which exceeds --recovery-timeout"
         if is_used_up:
-            self._give_up(f"{self._what} {reason}. Most failures: {self.most_failures()}. Last error: {cause}")
+            self._give_up(reason, cause)
 
     def check_total_time(self, cause: str) -> None:
         """Raise RecoveryTimeout if the work has used up its time since `reset`, with all pauses.
@@ -131,10 +131,11 @@ class RecoveryDeadline:
         total_s = time.monotonic() - self._began
         if total_s > max(self._timeouts.recovery_s, SLOWEST * self._usual_s):
             reason = f"has not succeeded in {total_s:.0f} s, which exceeds --recovery-timeout"
-            self._give_up(f"{self._what} {reason}. Most failures: {self.most_failures()}. Last error: {cause}")
+            self._give_up(reason, cause)
 
-    def _give_up(self, failure: str) -> None:
+    def _give_up(self, reason: str, cause: str) -> None:
         """Raise RecoveryTimeout. If that would end the run for lack of a checkpoint, first keep trying for `outage_s`."""
+        failure = f"{self._what} {reason}. Most failures: {self.most_failures()}. Last error: {cause}"
         now = time.monotonic()
         self._ends_at = min(self._ends_at, now + self._timeouts.outage_s)
         if now >= self._ends_at or self._can_restart():

@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from megatron_rollout.runtime.ray_utils import ray
-from trainer_hooks.cells.integrity import diverged
 from trainer_hooks.cells.member_calls import last_result
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Attempt, NoLiveCells, Step, Vote
@@ -37,6 +36,7 @@ from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.votes import (
     Discard,
     cells_not_finite,
+    diverged,
     first_diagnosis,
     first_to_fail,
     is_own_failure,

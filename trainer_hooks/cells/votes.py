@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.quorum import Step, Vote
@@ -70,3 +71,10 @@ def outcomes_of(step: Step, votes: Mapping[Cell, list[Vote]]) -> dict[int, Outco
         else:
             outcomes[cell.index] = Outcome.STOPPED
     return outcomes
+
+
+def diverged[K](fingerprints: Mapping[K, Hashable]) -> list[K]:
+    """Return the cells whose weight fingerprint differs from the majority's. In a tie, the first cell is trusted."""
+    counts = Counter(fingerprints.values())
+    trusted = max(counts, key=counts.__getitem__, default=None)
+    return [cell for cell, fingerprint in fingerprints.items() if fingerprint != trusted]

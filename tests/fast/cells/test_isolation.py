@@ -120,8 +120,8 @@ def test_a_start_is_bounded_by_earlier_ones_and_gets_longer_after_a_timeout():
 
 def test_a_repeated_question_gets_the_same_vote_and_delivers_no_second_decision():
     ballot = Ballot()
-    ballot.end(first := Vote((0, 0)))
-    ballot.end(second := Vote((0, 1)))
+    ballot.cast(first := Vote((0, 0)))
+    ballot.cast(second := Vote((0, 1)))
     assert [ballot.next(commit, 1.0, turn) for turn, commit in [(0, None), (1, True), (1, True)]] == [
         first,
         second,

@@ -72,7 +72,7 @@ def test_invalid_faults_are_rejected(text: str, message: str) -> None:
 @pytest.fixture(autouse=True)
 def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the waits for Ray calls, because the fake actors answer immediately."""
-    monkeypatch.setattr(faults, "_wait_for", lambda call: None)
+    monkeypatch.setattr(faults, "ray", SimpleNamespace(wait=lambda calls, timeout: None))
 
 
 def begin(plan: FaultPlan, rollout_id: int) -> None:

@@ -208,10 +208,6 @@ class CrossCellGroup:
         link = self.check()
         in_flight: deque[tuple[Future[None], Tensor, Tensor]] = deque()
 
-        def start(part: Tensor) -> None:
-            piece = self._stage(part, copy=reads)
-            in_flight.append((link.submit(operation, piece), piece, part))
-
         def finish() -> None:
             submitted, piece, part = in_flight.popleft()
             with self._waiting():
@@ -224,7 +220,8 @@ class CrossCellGroup:
             for part in tensor.split(self.piece_bytes // tensor.element_size()) if tensor.numel() else ():
                 if len(in_flight) == link.depth:
                     finish()
-                start(part)
+                piece = self._stage(part, copy=reads)
+                in_flight.append((link.submit(operation, piece), piece, part))
         while in_flight:
             finish()
 

@@ -248,7 +248,7 @@ class CellRank(CellProcess):
             raise
         finally:
             self._early_stop = None
-            ballot.end(replace(last_vote, applied=self.applied))
+            ballot.cast(replace(last_vote, applied=self.applied))
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:

@@ -262,7 +262,7 @@ class Pulse:
 
     @property
     def activity(self) -> str:
-        """What the cell was doing at its latest heartbeat, such as "idle", "working" or "waiting"."""
+        """What the cell was doing at its latest heartbeat: "idle", "working", "waiting" or "held up"."""
         _, activity, _ = self._last
         return activity
 
@@ -345,11 +345,6 @@ class Heartbeat:
     def responsive(self) -> bool:
         """Whether the cell answered the latest heartbeat."""
         return not self.pulse.silent_s
-
-    @property
-    def activity(self) -> str:
-        """What the cell did at its latest heartbeats: "idle", "working", "waiting" or "held up"."""
-        return self.pulse.activity
 
     @property
     def beat(self) -> Beat | None:

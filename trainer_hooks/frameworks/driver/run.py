@@ -212,8 +212,6 @@ class Run(RunBase[TrainGroup]):
         """Record that a rollout begins, and arm the faults that are to be injected in it."""
         self.rollout_id = rollout_id
         self.has_begun = True
-        if not self.faults.faults:
-            return
         self.faults.rollout = rollout_id
         self.faults.arm()
 

@@ -60,7 +60,7 @@ class Pinger:
         self._address = urlsplit(url).netloc
         # SGLang's /health may generate, which an offloaded server does not survive.
         self._route = "/health" if wants_megatron(args) else "/model_info"
-        self._reply: Future[None] | None = None
+        self._reply: Future[int] | None = None
         self._due_at = -math.inf
 
     def owes_reply(self) -> bool:
@@ -70,11 +70,8 @@ class Pinger:
                 self._due_at = time.monotonic() + PING_S
             self._reply = None
         if self._reply is None and time.monotonic() >= self._due_at:
-            self._reply = in_daemon_thread(self._ping)
+            self._reply = in_daemon_thread(lambda: _get(self._address, self._route))
         return self._reply is not None
-
-    def _ping(self) -> None:
-        _get(self._address, self._route)
 
 
 class GenerationCheck:

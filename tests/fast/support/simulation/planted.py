@@ -28,7 +28,7 @@ BUGS = {
         "self._misses += 1",
     ),
     "the diverged cell wins": (
-        "cells/integrity.py",
+        "cells/votes.py",
         "if fingerprint != trusted]",
         "if len(counts) > 1 and fingerprint == trusted]",
     ),
