@@ -247,7 +247,7 @@ def test_the_frameworks_actors_are_created_in_the_groups_of_their_slots():
     slots = [Slot("first", 5), Slot("spare", 0)]
     spares = SimpleNamespace(create=lambda requests, size: [one.options["scheduling_strategy"] for one in requests])
     places = []
-    with actor_start.starting(places, lambda: None, spares, 2, slots):
+    with actor_start.CellStart(places, lambda: None, spares, 2, slots).supervised():
         for _ in slots:
             actor_start._create_rank(ActorRequest(object, {}, {"scheduling_strategy": "the framework's"}))
     assert [(one.placement_group, one.placement_group_bundle_index) for one in places] == [("first", 5), ("spare", 0)]

@@ -24,34 +24,10 @@ from trainer_hooks.frameworks.seam.option_view import view
 
 
 @dataclass(frozen=True)
-class _Start:
-    """The arguments of `starting`, which describe the cell start that this thread supervises."""
+class CellStart:
+    """The start of a cell. Within `supervised`, it applies to the actors that this thread creates.
 
-    actors: list[ActorHandle] = field(default_factory=list)
-    check: Callable[[], None] = lambda: None
-    spares: WarmSpares | None = None
-    size: int = 1
-    slots: Sequence[Slot] = ()
-
-
-_thread = threading.local()
-
-
-def _current_start() -> _Start:
-    return getattr(_thread, "start", None) or _Start()
-
-
-@contextlib.contextmanager
-def starting(
-    actors: list[ActorHandle],
-    check: Callable[[], None],
-    spares: WarmSpares | None = None,
-    size: int = 1,
-    slots: Sequence[Slot] = (),
-) -> Iterator[None]:
-    """Supervise the start of a cell in this thread.
-
-    Args:
+    Attributes:
         actors: Receives each actor as soon as it is created, so that the caller can kill it.
         check: Called before, during and after the start. It raises to abandon the start.
         spares: Provides the actors. By default, Ray starts them.
@@ -59,13 +35,29 @@ def starting(
         slots: The slot of each rank. The slots may be in several placement groups, whereas the frameworks know only
             one.
     """
-    _thread.start = _Start(actors, check, spares, size, slots)
-    try:
-        check()
-        yield
-        check()
-    finally:
-        _thread.start = None
+
+    actors: list[ActorHandle] = field(default_factory=list)
+    check: Callable[[], None] = lambda: None
+    spares: WarmSpares | None = None
+    size: int = 1
+    slots: Sequence[Slot] = ()
+
+    @contextlib.contextmanager
+    def supervised(self) -> Iterator[None]:
+        _thread.start = self
+        try:
+            self.check()
+            yield
+            self.check()
+        finally:
+            _thread.start = None
+
+
+_thread = threading.local()
+
+
+def _current_start() -> CellStart:
+    return getattr(_thread, "start", None) or CellStart()
 
 
 class RayWithThreads:

@@ -32,7 +32,7 @@ from trainer_hooks.frameworks.batches.loss_inputs import check_numbers
 from trainer_hooks.frameworks.batches.step_plan import plan_of
 from trainer_hooks.frameworks.batches.stored_batch import STORED, filler_rows, publish_values
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
-from trainer_hooks.frameworks.driver.actor_start import RayWithThreads, starting
+from trainer_hooks.frameworks.driver.actor_start import CellStart, RayWithThreads
 from trainer_hooks.frameworks.driver.live_groups import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.driver.sample_statistics import finite_means
@@ -192,7 +192,7 @@ class FrameworkCells(ScheduledSaves):
                 raise Hung(late, ranks.stacks([slot.node for slot in slots]))
 
         try:
-            with starting(ranks.actors, check, self._spares, self.size, slots):
+            with CellStart(ranks.actors, check, self._spares, self.size, slots).supervised():
                 first_rollouts = self.start_actors(index, args, places, ranks.actors)
         except BaseException:
             ranks.kill([slot.node for slot in slots], self.timeouts.start_s)
