@@ -61,7 +61,6 @@ class RunBase[Group: TrainGroup]:
         group.on_heal = partial(self.faults.healing, "trainer" if group.role == "actor" else group.role)
 
     def start_control_api(self, args: Namespace) -> None:
-        """Start the control server."""
         from trainer_hooks.view.control import ControlServer  # Imported late because it needs Starlette and uvicorn.
 
         def facts() -> dict[str, object]:

@@ -75,7 +75,6 @@ class RecoveryDeadline:
             self._paused_s += time.monotonic() - began
 
     def begin_attempt(self) -> None:
-        """Start timing an attempt."""
         self._attempt_began = self._now()
 
     def discount_attempt(self) -> None:

@@ -39,7 +39,6 @@ class PairResult:
 
     @property
     def ok(self) -> bool:
-        """Whether the refit succeeded."""
         return not self.cause
 
 

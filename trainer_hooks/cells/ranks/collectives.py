@@ -32,7 +32,6 @@ class StoreServer:
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def close(self) -> None:
-        """Stop the store."""
         del self.store
 
 
@@ -50,7 +49,6 @@ class CrossCellGroup:
         megatron_rank: The rank within the cell.
         device: The CUDA device for NCCL, or None for gloo.
         host: The address on which gloo listens.
-        timeouts: The deadlines of all operations.
         progress: Called after each piece, to advance the heartbeat's progress counter.
     """
 
@@ -152,7 +150,6 @@ class CrossCellGroup:
         """Make the running operation raise GroupError. This may be called from any thread and does not block.
 
         Args:
-            reason: The text of the error.
             through: The newest generation to abort, by default the current one. If that generation has not been formed
                 yet, its `configure` will fail. Later generations are not affected.
         """

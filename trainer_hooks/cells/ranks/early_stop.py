@@ -37,8 +37,6 @@ class EarlyStop:
 
     Args:
         store: Returns the cell's own store, with a prefix that is unique to this attempt.
-        rank: This rank's number within the cell.
-        world: The number of ranks in the cell.
         timeout_s: How long a rank that has stopped waits for the others to catch up.
     """
 

@@ -31,7 +31,6 @@ class Cell:
     """One incarnation of a cell, with one Ray actor per rank.
 
     Attributes:
-        start_seconds: How long it took to start.
         ending: Whether its processes are being killed.
         misses: Consecutive failed heals or refits.
         retry_at: When the next refit or, for a dead cell, the next incarnation is due.
@@ -40,9 +39,7 @@ class Cell:
         suspect: Whether its GPUs may have caused its death, so that moving to other GPUs could help.
         remote: Kills and waits for its processes on other machines.
         cost_s: The seconds that the other cells have spent waiting for it.
-        timed_out: Whether its start timed out.
         failed_on: The GPUs on which it has died.
-        died_at: When it has died.
         down_since: When the cell's current outage began: the first death since any incarnation last did useful work.
         starter: The thread that starts a replacement. It outlives a suspension, and holds the GPUs until it ends.
         has_failed_to_send: Whether its last attempt to send the weights to a server has failed.

@@ -76,8 +76,6 @@ class Slot:
     """Where one rank runs: its bundle in a Ray placement group, its node and its GPU.
 
     Attributes:
-        group: Ray's placement group.
-        bundle: The bundle's index in that group.
         node: Ray's node ID, or "" while the bundle has no node.
         address: The node's IP address.
         gpu: The GPU's index on the node. None unless the bundle holds exactly one GPU.

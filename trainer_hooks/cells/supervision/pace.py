@@ -73,7 +73,6 @@ class HangTimeouts:
             self._alarms = 0
 
     def end_batch(self, cells: Sequence[Cell]) -> None:
-        """Record that these cells have trained a batch."""
         with self._lock:
             self._has_trained.update(cells)
             self._longest_samples.append(self._longest_sample)

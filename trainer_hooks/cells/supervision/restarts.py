@@ -22,7 +22,6 @@ class RestartPolicy:
         window_steps: The length of that window in rollouts.
         backoff_s: The delay of the second restart without useful work. The first is immediate, and each later one waits
             twice as long as the previous one.
-        backoff_max_s: The longest delay.
         retry_s: The shortest delay after which a cell that is out of restarts is tried again.
         stall_s: A failed start or heal counts as a hang if the other cells have waited this long for it.
         lost_share: The fraction of the run's time that retrying a cell that is out of restarts may waste. The next
@@ -106,11 +105,8 @@ class RestartBudget:
 class StartLimit:
     """An adaptive timeout for starting a cell or server, based on how long earlier starts took.
 
-    A cell's timeout doubles each time it expires, because storage may just be slow.
-
-    Args:
-        margin_s: Seconds that are added to the timeout.
-        longest_s: The maximum timeout, which also applies until a start has succeeded.
+    A cell's timeout doubles each time it expires, because storage may just be slow. The arguments are those of
+    `AdaptiveTimeout`.
     """
 
     def __init__(self, margin_s: float, longest_s: float) -> None:

@@ -21,7 +21,6 @@ class RolloutFleet(Fleet):
     """Monitors and replaces the running cells of `generation`.
 
     Args:
-        make_actors: Creates the actors of a rollout cell.
         trainers: In a colocated run, the train group whose processes also generate. It then replaces both sides
             together.
         **fleet: See `Fleet`.

@@ -120,7 +120,6 @@ class MemoryTuning:
             self.change = Change("abandoned", self._gpu, [], "the run has failed before its first step with them")
 
     def record(self, log: EventLog) -> None:
-        """Log `change`, if there is one."""
         if self.change:
             log.append("memory_tuning", layout=self.layout, **self.change._asdict())
 

@@ -21,8 +21,6 @@ def claim_free_port(first_free: Callable[[int], int], start: int, count: int = 1
 
     Args:
         first_free: The framework's search, which returns the first of `count` free ports from its argument on.
-        start: The lowest port to consider.
-        count: How many ports to claim.
     """
     while True:
         first = first_free(start)
