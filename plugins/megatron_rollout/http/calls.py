@@ -13,9 +13,9 @@ import logging
 import math
 import struct
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import Any
 
@@ -106,26 +106,6 @@ class Sample:
     latency_s: float = 0.0
     version: int | None = None
 
-    def add(self, news: TokenDelta | Future[GenerationOutput]) -> None:
-        """Record a sample's new tokens (a delta) or its final output. Raises RequestError 500 if the sample failed."""
-        if not isinstance(news, Future):
-            self.deltas.append(news)
-            return
-        output = news.result()
-        if output.finish_reason == "error":
-            name = f"sample {self.index} ({self.request.request_id})"
-            raise RequestError(500, f"{name}: {output.error or 'the engine reported no cause'}")
-        self.deltas.clear()
-        for _ in self.catch_up(output):
-            pass
-        self.output = output
-
-    def catch_up(self, output: GenerationOutput) -> Iterator[None]:
-        """Copy the tokens that the sample still lacks from its final output. Yields between chunks, so others can run."""
-        for start in range(len(self.ids), len(output.output_ids), _TOKENS_AT_ONCE):
-            self._extend([output], slice(start, start + _TOKENS_AT_ONCE))
-            yield
-
     def top_pairs(self, start: int) -> Iterator[Iterable[tuple[int, float | None]]]:
         """Yield the (token id, logprob) pairs of each token from `start` on, ready for JSON."""
         return map(_top_pairs, self.tops[start:])
@@ -133,24 +113,24 @@ class Sample:
     def decode(self) -> None:
         """Bring a streamed sample's tokens and text up to date, with all pending deltas at once."""
         assert self.decoder is not None
-        self._extend(self.deltas, slice(None))
+        for delta in self.deltas:
+            self.extend(delta, slice(None))
         self.deltas.clear()
         self.text += self.decoder.push(self.ids[self.decoded_tokens :])
         self.decoded_tokens = len(self.ids)
         if self.output is not None:
             self.text += self.decoder.finish(self.output.matched_stop)
 
-    def _extend(self, parts: Sequence[TokenDelta | GenerationOutput], span: slice) -> None:
-        for part in parts:
-            self.ids += part.output_ids[span]
-            logprobs = part.logprobs[span]
-            self.logprobs += map(json_logprob, logprobs) if -math.inf in logprobs else logprobs
-            self.tops += part.packed_top_logprobs[span]
-            if part.weight_versions:
-                self.version = part.weight_versions[-1][1]
-            if part.nucleus:
-                self.nuclei += part.nucleus[span]
-                self.nucleus_logprobs += part.nucleus_logprobs[span]
+    def extend(self, part: TokenDelta | GenerationOutput, span: slice) -> None:
+        self.ids += part.output_ids[span]
+        logprobs = part.logprobs[span]
+        self.logprobs += map(json_logprob, logprobs) if -math.inf in logprobs else logprobs
+        self.tops += part.packed_top_logprobs[span]
+        if part.weight_versions:
+            self.version = part.weight_versions[-1][1]
+        if part.nucleus:
+            self.nuclei += part.nucleus[span]
+            self.nucleus_logprobs += part.nucleus_logprobs[span]
 
 
 def choice_seed(seed: int | None, index: int) -> int | None:
@@ -166,7 +146,7 @@ class Frontend:
     max_samples_per_call = 4096  # Miles scores all samples with equally long prompts in one call.
     max_samples_in_flight = 16384  # This limit is shared by all calls.
     max_call_bytes = 1 << 30  # This limits a call's host memory, as `CallSize` estimates it.
-    request_timeout_s = 3600.0  # How long a call waits while the engine takes no step.
+    request_timeout_s = 3600.0  # By default, a call waits this long while the engine takes no step.
     control_timeout_s = 600.0  # This applies to each command, including weight updates.
     ping_timeout_s = 20.0  # This applies to /health_generate.
 
@@ -176,16 +156,13 @@ class Frontend:
         self.images = ImageLoader(client.spec)
         self.model_name = settings.served_model_name or model_name(client.spec.hf_checkpoint)
         self.started = int(time.time())
-        #: The future of each sample in flight, by call id and sample id.
-        self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
+        self._call_ids: set[str] = set()
         self.in_flight = InFlight(client)
         self._pacer = Pacer(self._is_stepping)
         self._decoding = ThreadPoolExecutor(1, "detokenizer")
         self.samples_in_flight = 0
         self._streamed_samples = 0
         self._awaits_weights = settings.await_weights
-        if settings.request_timeout_s is not None:
-            self.request_timeout_s = settings.request_timeout_s
         # These totals are exported by /metrics.
         self.finished: collections.Counter[str] = collections.Counter()  # The keys are finish reasons.
         self.finished_tokens = 0
@@ -283,9 +260,8 @@ class Frontend:
         shown: protocol.SamplingFields,
         limit: int | None,
         *,
-        prompt_logprobs: bool,
+        scoring: PromptScoring | None,
         own_seed: bool = False,
-        scoring: PromptScoring | None = None,
         images: tuple[PromptImage, ...] = (),
         cache_salt: str = "",
         **others: Any,
@@ -294,9 +270,8 @@ class Frontend:
 
         Args:
             name: The request id, or its prefix if there are several samples.
-            limit: The token budget, or None for as many tokens as fit. It is capped by the context length, but a prompt
-                that fills the context still gets one token.
-            prompt_logprobs, scoring: Whether and how to score the prompt.
+            limit: As in `token_budget`.
+            scoring: How to score the prompt, or None if it is not scored.
             own_seed: Derive the seeds from this prompt's seed alone, instead of numbering them across the call.
             **others: Further fields of `SamplingParams`.
 
@@ -307,15 +282,11 @@ class Frontend:
             **{name: value for name, value in shown if name in _SAMPLING},
             "logit_bias": shown.biases,
             "max_new_tokens": self.token_budget(len(ids), limit),
-            "prompt_logprobs": prompt_logprobs,
+            "prompt_logprobs": scoring is not None,
+            "prompt_scoring": scoring or PromptScoring(),
             "pack_top_logprobs": bool(others.get("top_logprobs")),
             **others,
         }
-        if prompt_logprobs:
-            scoring, scaled = scoring or PromptScoring(), self.settings.scale_prompt_logprobs
-            if scoring.use_temperature != scaled:  # Copy only if necessary, since a copy is validated again.
-                scoring = replace(scoring, use_temperature=scaled)
-            common["prompt_scoring"] = scoring
         first = 0 if own_seed else len(samples)
         prompt_ids, params = tuple(ids), SamplingParams(**common)
         for i in range(shown.n):
@@ -390,7 +361,7 @@ class Frontend:
         in_flight, limit = self.samples_in_flight, self.max_samples_in_flight
         if in_flight + len(samples) > limit:
             raise RequestError(503, f"{in_flight} samples are in flight, and the limit is {limit}; retry later")
-        if call_id in self.calls:
+        if call_id in self._call_ids:
             raise bad_field("rid", f"{call_id!r} is in flight already")
 
     async def _generate(
@@ -411,17 +382,17 @@ class Frontend:
             sample.latency_s = time.monotonic() - call.arrived_at
             inbox.put((sample, item), urgent=isinstance(item, Future))
 
-        call: Call = getattr(request.state, "call", None) or Call()
+        call: Call = request.state.call
         call.name(call_id, [sample.request for sample in samples])
         call.fail = partial(inbox.put, urgent=True)
         requests = [(sample.request, partial(post, sample) if sample.decoder else None) for sample in samples]
         streamed = len(samples) if pause_s else 0
         self._streamed_samples += streamed
-        self.calls[call_id] = call.futures
+        self._call_ids.add(call_id)
         self.samples_in_flight += len(samples)
         watcher = asyncio.create_task(self._abort_on_disconnect(request, call_id, call))
         try:
-            with self.in_flight.submitted(call, requests, self.request_timeout_s):
+            with self.in_flight.submitted(call, requests, self.settings.request_timeout_s or self.request_timeout_s):
                 for sample in samples:
                     call.futures[sample.request.request_id].add_done_callback(partial(post, sample))
                 pause = 0.0
@@ -432,15 +403,15 @@ class Frontend:
                             raise news
                         sample, item = news
                         if isinstance(item, Future):
-                            async for _ in self._pacer.paced(sample.catch_up(item.result())):
-                                pass
-                        sample.add(item)
+                            await self._finish(sample, item.result())
+                        else:
+                            sample.deltas.append(item)
                         grown[sample] = None
                     yield list(grown)
                     pause = pause_s() if pause_s else 0.0
         finally:
             watcher.cancel()
-            del self.calls[call_id]
+            self._call_ids.remove(call_id)
             self._streamed_samples -= streamed
             self.samples_in_flight -= len(samples)
         for sample in samples:
@@ -448,6 +419,16 @@ class Frontend:
             self.finished[output.finish_reason] += 1
             self.finished_tokens += len(output.output_ids)
             self.on_finished(output, sample.latency_s)
+
+    async def _finish(self, sample: Sample, output: GenerationOutput) -> None:
+        """Copy the tokens that a sample still lacks from its final output, in chunks between which others can run."""
+        if output.finish_reason == "error":
+            name = f"sample {sample.index} ({sample.request.request_id})"
+            raise RequestError(500, f"{name}: {output.error or 'the engine reported no cause'}")
+        async for start in self._pacer.paced(range(len(sample.ids), len(output.output_ids), _TOKENS_AT_ONCE)):
+            sample.extend(output, slice(start, start + _TOKENS_AT_ONCE))
+        sample.deltas.clear()
+        sample.output = output
 
     def abort(self, request_id: str | None, *, prefix: bool = False) -> None:
         """Abort the call, prompt or sample with this id, or all if it is None, at any stage. Any thread may call this."""

@@ -99,7 +99,7 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
     from megatron_rollout.runtime import device  # Imported late so that this module loads without torch.
 
     status, spec = frontend.client.status(), frontend.client.spec
-    speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if status.max_draft_tokens else {}
+    speculation = {"avg_spec_accept_length": status.counters.drafts.tokens_per_step} if status.max_draft_tokens else {}
     return {
         "model_path": spec.hf_checkpoint,
         "tokenizer_path": spec.tokenizer_path or spec.hf_checkpoint,

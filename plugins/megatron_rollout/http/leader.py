@@ -13,15 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.engine.counters import Counters
 from megatron_rollout.runtime.fault_injection import fault_point
-from megatron_rollout.types import (
-    DraftCounts,
-    GenerationOutput,
-    GenerationRequest,
-    PrefillCounts,
-    SamplingParams,
-    TokenDelta,
-    unpacked_top,
-)
+from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, TokenDelta, unpacked_top
 
 if TYPE_CHECKING:
     from megatron_rollout.rank.step_loop import StepLoop
@@ -40,10 +32,8 @@ class EngineStatus:
         weight_version: The engine's number, whose label `LeaderClient.versions` has. It is None while the weights are
             missing or partly written.
         outstanding_tokens: The total token budget of the requests in flight.
-        generated_tokens, prompt_tokens: Totals since the start.
-        adapter: The name of the loaded LoRA adapter.
+        prompt_tokens: The total since the start.
         stepped_at: The `time.monotonic()` of the last engine step.
-        counters: All of the engine's counters, which include `generated_tokens`, `drafts` and `prefill`.
         max_draft_tokens: The most draft tokens per step of the running engine, or 0 without speculative decoding.
         drafts_off_reason: Why the engine has turned off speculative decoding that was on by default, or "".
     """
@@ -54,14 +44,10 @@ class EngineStatus:
     running_requests: int
     waiting_requests: int
     outstanding_tokens: int
-    generated_tokens: int
     prompt_tokens: int
     used_tokens: int
     kv_capacity_tokens: int
-    adapter: str = ""
-    drafts: DraftCounts = DraftCounts()
     stepped_at: float = -math.inf
-    prefill: PrefillCounts = PrefillCounts()
     counters: Counters = field(default_factory=Counters)
     max_draft_tokens: int = 0
     drafts_off_reason: str = ""
@@ -169,7 +155,6 @@ class LeaderClient:
         state, reason = self._state()
         running, used, capacity = engine.occupancy
         running = min(outstanding, running)
-        counters = replace(engine.counters)  # The step loop goes on counting in the original.
         return EngineStatus(
             state=state,
             reason=reason,
@@ -177,15 +162,11 @@ class LeaderClient:
             running_requests=running,
             waiting_requests=outstanding - running,
             outstanding_tokens=self._outstanding_tokens,
-            generated_tokens=counters.generated_tokens,
             prompt_tokens=self._prompt_tokens,
             used_tokens=0 if engine.suspended else used,
             kv_capacity_tokens=capacity,
-            adapter=self._rollout.adapter.name,
-            drafts=counters.drafts,
             stepped_at=self._loop.stepped_at,
-            prefill=counters.prefill,
-            counters=counters,
+            counters=replace(engine.counters),  # The step loop goes on counting in the original.
             max_draft_tokens=engine.config.draft_tokens,
             drafts_off_reason=engine.drafts_off_reason,
         )

@@ -87,7 +87,7 @@ def logprob_counts(asked: LogprobFields, length: int, vocab_size: int) -> dict[s
 
 
 def prompt_scoring(
-    asked: LogprobFields, length: int, vocab_size: int, max_new_tokens: int, *, use_temperature: bool = True
+    asked: LogprobFields, length: int, vocab_size: int, max_new_tokens: int, *, use_temperature: bool
 ) -> PromptScoring | None:
     """Return which logprobs to compute for a prompt of `length` tokens, or None if none are requested.
 

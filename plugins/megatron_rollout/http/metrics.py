@@ -16,7 +16,7 @@ from starlette.responses import Response
 from megatron_rollout.engine.counters import Counters
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.leader import EngineStatus
-from megatron_rollout.types import GenerationOutput
+from megatron_rollout.types import DraftCounts, GenerationOutput
 
 _BUCKETS_S = (0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800)
 _TOKEN_BUCKETS_S = (0.002, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1)
@@ -31,6 +31,7 @@ class _Scrape(NamedTuple):
     frontend: Frontend
     throughput: float
     hit_rate: float
+    drafts: DraftCounts
 
     @property
     def version(self) -> int:
@@ -59,7 +60,7 @@ _OURS: list[_Series] = [
     ("outstanding_tokens", "Tokens that samples in flight may still need", lambda s: s.status.outstanding_tokens),
     ("kv_usage_ratio", "Fraction of the KV cache in use", lambda s: s.status.kv_usage),
     ("http_samples_in_flight", "Samples of HTTP calls in flight", lambda s: s.frontend.samples_in_flight),
-    ("generated_tokens_total", "Tokens sampled", lambda s: s.status.generated_tokens),
+    ("generated_tokens_total", "Tokens sampled", lambda s: s.status.counters.generated_tokens),
     ("prompt_tokens_total", "Tokens of prompts processed", lambda s: s.status.prompt_tokens),
     *((f"{name}_total", text, attrgetter(f"status.counters.{name}")) for name, text in Counters.descriptions().items()),
     ("sample_tokens_total", "Tokens of finished samples", lambda s: s.frontend.finished_tokens),
@@ -77,11 +78,11 @@ _SGLANGS: list[_Series] = [
     ("num_aborted_requests_total", "Samples aborted", lambda s: s.frontend.finished["abort"]),
 ]
 _DRAFTS: list[_Series] = [
-    ("accept_length", "Tokens per decode step, over all finished samples", lambda s: s.status.drafts.tokens_per_step),
-    ("accept_rate", "Fraction of draft tokens accepted in all finished samples", lambda s: s.status.drafts.accept_rate),
+    ("accept_length", "Tokens per decode step, over all finished samples", lambda s: s.drafts.tokens_per_step),
+    ("accept_rate", "Fraction of draft tokens accepted in all finished samples", lambda s: s.drafts.accept_rate),
     ("num_steps", "Maximum draft tokens per step", lambda s: s.status.max_draft_tokens),
     ("num_draft_tokens", "Maximum verified tokens per step", lambda s: s.status.max_draft_tokens + 1),
-    ("verify_calls_total", "Decode steps of finished samples", lambda s: s.status.drafts.steps),
+    ("verify_calls_total", "Decode steps of finished samples", lambda s: s.drafts.steps),
 ]
 #: The tables by the prefix of their names.
 _TABLES = {"megatron_rollout_": _OURS, "sglang:": _SGLANGS, "sglang:spec_": _DRAFTS}
@@ -146,8 +147,13 @@ class Metrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the engine's current gauges and counters."""
         status = self._frontend.client.status()
-        self._measure_throughput(status.counters.sampled_tokens)
-        scrape = _Scrape(status, self._frontend, self._throughput, self._cached_tokens / max(1, self._prompt_tokens))
+        now, sampled_tokens = time.monotonic(), status.counters.sampled_tokens
+        then, tokens = self._scraped
+        if now - then >= _THROUGHPUT_S:
+            self._throughput = (sampled_tokens - tokens) / (now - then)
+            self._scraped = now, sampled_tokens
+        hit_rate = self._cached_tokens / max(1, self._prompt_tokens)
+        scrape = _Scrape(status, self._frontend, self._throughput, hit_rate, status.counters.drafts)
         for prefix, table in _TABLES.items():
             if table is _DRAFTS and not status.max_draft_tokens:
                 continue
@@ -159,10 +165,3 @@ class Metrics(Collector):
         for reason, count in self._frontend.finished.items():
             samples.add_metric([reason], count)
         yield samples
-
-    def _measure_throughput(self, sampled_tokens: int) -> None:
-        now = time.monotonic()
-        then, tokens = self._scraped
-        if now - then >= _THROUGHPUT_S:
-            self._throughput = (sampled_tokens - tokens) / (now - then)
-            self._scraped = now, sampled_tokens

@@ -233,16 +233,17 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
 
 async def chat_ids(frontend: Frontend, body: ChatRequest, limit: int, *, is_context: bool = True) -> list[int]:
     """Render a chat with its template and tokenize it. `limit` and `is_context` are passed to `encode`."""
-    tokenizer, answer_prefix = frontend.tokens.tokenizer, ""
-    if frontend.settings.openai_as_sglang and body.messages:
-        body, answer_prefix = _with_sglangs_ending(
-            body, frontend.settings.chat_template or getattr(tokenizer, "chat_template", "")
-        )
-    prompt = await chat_prompt(frontend, body)
-    ids = await encode(tokenizer, prompt, limit, "messages", body.add_special_tokens, is_context=is_context)
-    return (
-        ids + await encode(tokenizer, answer_prefix, limit, "messages", is_context=is_context) if answer_prefix else ids
+    settings, tokenizer, answer_prefix = frontend.settings, frontend.tokens.tokenizer, ""
+    template, parser, as_sglang = settings.chat_template, settings.tool_call_parser, settings.openai_as_sglang
+    if as_sglang and body.messages:
+        body, answer_prefix = _with_sglangs_ending(body, template or getattr(tokenizer, "chat_template", ""))
+    prompt = await render_chat(
+        tokenizer, body, template, tags=frontend.tokens.reasoning, parser=parser, as_sglang=as_sglang
     )
+    ids = await encode(tokenizer, prompt, limit, "messages", body.add_special_tokens, is_context=is_context)
+    if answer_prefix:
+        ids = ids + await encode(tokenizer, answer_prefix, limit, "messages", is_context=is_context)
+    return ids
 
 
 def _with_sglangs_ending(body: ChatRequest, template: object) -> tuple[ChatRequest, str]:
@@ -259,19 +260,6 @@ def _with_sglangs_ending(body: ChatRequest, template: object) -> tuple[ChatReque
     if body.add_generation_prompt and not body.continue_final_message:
         return body.model_copy(update={"messages": with_last_turn_of_user(body.messages, str(template))}), ""
     return body, ""
-
-
-async def chat_prompt(frontend: Frontend, body: ChatRequest) -> str:
-    """Render a chat with the server's template."""
-    settings = frontend.settings
-    return await render_chat(
-        frontend.tokens.tokenizer,
-        body,
-        settings.chat_template,
-        tags=frontend.tokens.reasoning,
-        parser=settings.tool_call_parser,
-        as_sglang=settings.openai_as_sglang,
-    )
 
 
 async def _read_prompts(
@@ -303,7 +291,8 @@ async def _answer(
         raise bad_field("top_logprobs", f"{top_logprobs} is more than {maximum}")
     schemas: dict[str, dict[str, Any]] = {}
     budget = body.thinking_token_budget
-    options: dict[str, Any] = {"top_logprobs": top_logprobs, "prompt_logprobs": False}
+    options: dict[str, Any] = {"top_logprobs": top_logprobs}
+    scoring = None
     options["top_p_first"] = frontend.settings.openai_as_sglang and body.sglang_applies_top_p_first
     options["logprobs_in_nucleus"] = frontend.settings.logprobs_in_nucleus
     if isinstance(body, ChatRequest):
@@ -317,13 +306,11 @@ async def _answer(
     else:
         name, kind = "cmpl", "text_completion"
         if body.echo and body.logprobs is not None:
-            options.update(prompt_logprobs=True, scoring=PromptScoring(top_k=top_logprobs))
+            scoring = PromptScoring(top_k=top_logprobs, use_temperature=frontend.settings.scale_prompt_logprobs)
     call_id = f"{name}-{uuid.uuid4().hex}"
     # Any name of the base model is accepted, because RL code sends its own.
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
-    loaded_prompts = await _read_prompts(
-        frontend, body, prompts, limit, top_logprobs, scores=options["prompt_logprobs"]
-    )
+    loaded_prompts = await _read_prompts(frontend, body, prompts, limit, top_logprobs, scores=scoring is not None)
     samples: list[Sample] = []
     thinking, salts = None, body.salts(len(prompts))
     async for position, (ids, images) in in_turns(enumerate(loaded_prompts)):
@@ -335,7 +322,7 @@ async def _answer(
                 body.skip_special_tokens = False
         grammar = await constraint.compiled(frontend, ids, budget, reasons=thinking is not None, thinking=thinking)
         options["cache_salt"] = salts[position]
-        frontend.add_samples(samples, f"{call_id}-{position}", ids, body, limit, **options, **grammar)
+        frontend.add_samples(samples, f"{call_id}-{position}", ids, body, limit, scoring=scoring, **options, **grammar)
 
     tools = {name: parameter_types(schema) for name, schema in schemas.items()}
     new_reader = _readers(frontend, body, tools, thinking, constraint.enforces_calls)

@@ -158,7 +158,6 @@ async def generate(frontend: Frontend, request: Request) -> Response:
             prompt_fields.sampling_params,
             budget,
             top_logprobs=prompt_fields.top_logprobs_num if prompt_fields.return_logprob else 0,
-            prompt_logprobs=scoring is not None,
             scoring=scoring,
             own_seed=own_seeds,
             top_p_first=prompt_fields.sampling_params.sglang_applies_top_p_first,
@@ -361,7 +360,7 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len
     if output.indexer_topk is not None and _wants_record(asked.return_indexer_topk, output):
-        meta["indexer_topk"] = Base64(sliced(output.indexer_topk, 0))
+        meta["indexer_topk"] = Base64(sliced(output.indexer_topk))
         meta["indexer_topk_num_layers"] = frontend.client.architecture.num_layers
     if output.drafts.steps:
         meta |= _speculation_fields(output.drafts, len(sample.ids))

@@ -27,6 +27,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
 from megatron_rollout.distributed.ports import FrontendSettings, bind_socket
+from megatron_rollout.engine.counters import Counters
 from megatron_rollout.http.app import ServerHandle, build_app, serve
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.leader import EngineStatus
@@ -190,9 +191,9 @@ class FakeEngine:
             weight_version=self.weight_version,
             running_requests=0 if self.paused else len(runs), waiting_requests=len(runs) if self.paused else 0,
             outstanding_tokens=sum(run.budget - len(run.ids) for run in runs),
-            generated_tokens=self._generated, prompt_tokens=self._prompt_tokens,
+            counters=Counters(generated_tokens=self._generated), prompt_tokens=self._prompt_tokens,
             used_tokens=sum(len(run.request.prompt_ids) + len(run.ids) for run in runs), kv_capacity_tokens=4096,
-            adapter=self.adapter, stepped_at=self._stepped_at,
+            stepped_at=self._stepped_at,
         )  # fmt: skip
 
     def holds(self, count: int) -> None:

@@ -94,9 +94,6 @@ class _Scanner:
             return written
         return json.dumps(value, ensure_ascii=False)
 
-    def mapping(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        return self.decoder.object_pairs_hook(pairs)
-
 
 def _call(name: Any, arguments: str, call_id: str | None = None) -> ToolCall:
     if not isinstance(name, str) or not arguments.startswith("{"):
@@ -240,7 +237,7 @@ class _Parser:
             if marked := key.groupdict().get("string"):
                 schema = {"type": "string"} if marked == "true" else None
             pairs.append((name, self._unquoted_value(scanner, schema)))
-        return scanner.mapping(pairs)
+        return scanner.decoder.object_pairs_hook(pairs)
 
     def _unquoted_value(self, scanner: _Scanner, schema: Any) -> Any:
         """Parse an unquoted argument value and its closing tag, and convert the value to a type that `schema` allows."""
@@ -288,7 +285,7 @@ class _Parser:
             scanner.expect(sign)
             return key, self._literal(scanner)
 
-        return scanner.mapping(scanner.items(member, closer))
+        return scanner.decoder.object_pairs_hook(scanner.items(member, closer))
 
     def _literal(self, scanner: _Scanner) -> Any:
         """Read a value in JSON's, Python's or the format's own notation."""
@@ -306,47 +303,34 @@ class _Parser:
         return read_leniently(word)
 
 
-@dataclass(frozen=True)
 class ToolFormat:
-    """The patterns and the parser that find one model family's tool calls in a response.
+    """Finds and parses one model family's tool calls, in any of its notations.
 
     Attributes:
         openers: The literal tags that a call can start with. Streaming holds back the text from there on.
         header: A regex for the start of a call, specific enough to tell the formats apart.
-        parse: Reads what stands between header and footer.
         footer: A regex for the end of a call.
         raw_value_end: For formats that do not escape values, a regex for the end of a call's last value.
         bare: Whether an answer that starts with `{` can be a call.
         any_name: Whether a call of an unknown tool counts.
     """
 
-    openers: tuple[str, ...]
-    header: str
-    parse: Callable[[_Scanner, re.Match[str], Tools], list[ToolCall]]
-    footer: str
-    raw_value_end: str | None = None
-    bare: bool = False
-    any_name: bool = False
+    def __init__(self, layouts: Sequence[Layout]) -> None:
+        self._parsers = [_Parser(layout) for layout in layouts]
+        self.header = "|".join(parser.header for parser in self._parsers)
+        self.footer = "|".join(parser.footer for parser in reversed(self._parsers))
+        first = self._parsers[0]
+        self.openers, self.raw_value_end, self.bare = first.openers, first.raw_value_end, first.bare
+        self.any_name = layouts[0].any_name
 
-
-def _format(layouts: Sequence[Layout]) -> ToolFormat:
-    """Return a `ToolFormat` that parses tool calls in any of these notations."""
-    parsers = [_Parser(layout) for layout in layouts]
-
-    def parse(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-        parser = next(
-            candidate for candidate in parsers if re.compile(candidate.header).match(scanner.text, header.start())
-        )
-        return parser.calls(scanner, tools)
-
-    header = "|".join(parser.header for parser in parsers)
-    footer = "|".join(parser.footer for parser in reversed(parsers))
-    first = parsers[0]
-    return ToolFormat(first.openers, header, parse, footer, first.raw_value_end, first.bare, layouts[0].any_name)
+    def parse(self, scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
+        """Read what stands between header and footer."""
+        matching = (parser for parser in self._parsers if re.compile(parser.header).match(scanner.text, header.start()))
+        return next(matching).calls(scanner, tools)
 
 
 #: The formats by SGLang's names for `--tool-call-parser`. gpt-oss's calls are messages, which `harmony` reads.
-FORMATS = {name: _format(layouts) for name, layouts in LAYOUTS.items() if name != HARMONY_FORMAT}
+FORMATS = {name: ToolFormat(layouts) for name, layouts in LAYOUTS.items() if name != HARMONY_FORMAT}
 FORMATS |= {alias: FORMATS[name] for alias, name in ALIASES.items()}
 
 
