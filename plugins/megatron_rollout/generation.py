@@ -176,7 +176,7 @@ class Generation:
                         on_output(output.result())
                 if pending and time.monotonic() >= end:
                     raise TimeoutError(f"{len(pending)} of {len(requests)} samples not done in {limit:g} s")
-                if pending and self.while_waiting is not None:
+                if pending:
                     self.while_waiting()
         except BaseException:
             self.dispatcher.abort(request.request_id for request in requests)

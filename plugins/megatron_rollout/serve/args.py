@@ -148,6 +148,7 @@ def parser() -> argparse.ArgumentParser:
     add("--end-with-parent", None, "Exit when the parent process exits.")
     add(NO_WARNINGS, None, "Do not warn about the flags of SGLang that the server ignores.")
     add("--faults-from-stdin", None, argparse.SUPPRESS)
+    arg_parser.set_defaults(variables=Variables(), attention_dp=1)  # `parse` fills these in.
     return arg_parser
 
 
@@ -194,11 +195,6 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     _settle_layout(args, read_architecture(args.model_path))
     return args
-
-
-def variables_of(args: argparse.Namespace) -> Variables:
-    """Return what `parse` has read from SGLang's environment variables."""
-    return getattr(args, "variables", Variables())
 
 
 def _settle_timeouts(args: argparse.Namespace) -> None:
@@ -305,7 +301,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     architecture = read_architecture(args.model_path)
     precision = EngineConfig(fp8_weights=args.rollout_fp8_weights, true_on_policy=args.true_on_policy)
     architecture = with_fp8(architecture, args.model_path, precision)
-    spec = attention_dp.fitting_spec(vars(args).get("attention_dp", 1), functools.partial(_spec, args, architecture))
+    spec = attention_dp.fitting_spec(args.attention_dp, functools.partial(_spec, args, architecture))
     default_requests = 0
     if device.on_gpu():
         architecture = architecture.with_attention_dp(spec.attention_dp)
@@ -337,7 +333,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         max_tokens=None,  # It is set below, since it must be at least `max_requests`.
         buffer_size_gb=kv_cache_gb,
         kv_cache_dtype=None if args.kv_cache_dtype in ("bfloat16", "bf16") else args.kv_cache_dtype,
-        logprobs_mode="raw_logprobs" if variables_of(args).raw_logprobs else None,
+        logprobs_mode="raw_logprobs" if args.variables.raw_logprobs else None,
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
     )
@@ -345,11 +341,11 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
     engine = with_draft_defaults(engine, args)
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
-    if cap := attention_dp.requests_per_group(getattr(args, "max_running_requests_cap", None), groups):
+    if cap := attention_dp.requests_per_group(args.max_running_requests_cap, groups):
         engine = replace(engine, max_requests=min(cap, engine.max_requests))
     engine = engine.with_chunk_size(attention_dp.tokens_per_group(args.chunked_prefill_size, groups))
     engine = replace(engine, max_requests=_max_requests(engine, architecture, tp, pp))
-    if limit := getattr(args, "max_total_tokens", None):
+    if limit := args.max_total_tokens:
         engine = _with_cache_of(limit, engine, architecture, tp, pp)
     if device.on_gpu():
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
@@ -435,13 +431,13 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         admin_token=args.admin_api_key or None,
         tool_call_parser=args.tool_call_parser or "auto",
         request_timeout_s=args.request_timeout,
-        health_timeout_s=variables_of(args).health_timeout_s or getattr(args, "watchdog_timeout", WATCHDOG_S),
-        max_new_tokens=variables_of(args).max_new_tokens,
+        health_timeout_s=args.variables.health_timeout_s or args.watchdog_timeout,
+        max_new_tokens=args.variables.max_new_tokens,
         return_top_p_token_ids=args.enable_return_top_p_token_ids,
         scale_prompt_logprobs=args.scale_prompt_logprobs,
         score_centering=args.enable_score_centering,
         served_model_name=args.served_model_name,
-        await_weights=getattr(args, "await_weights", False),
+        await_weights=args.await_weights,
         separate_reasoning=args.reasoning_parser is not None,
         inline_reasoning=args.reasoning_parser == INLINE_PARSER,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,

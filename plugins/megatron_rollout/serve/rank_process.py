@@ -151,7 +151,7 @@ def run_rank(pipe: int, warm_up_for: str = "") -> int:
         worker = LocalWorker(deterministic=spec.engine.deterministic, local_rank=task["gpu"])
         if task["faults"]:
             threading.Thread(target=_obey_stdin, args=(worker,), name="stdin", daemon=True).start()
-        timeout_s = task.get("dist_timeout_s", START_S)
+        timeout_s = task["dist_timeout_s"]
         if rank == 0:
             worker.serve_world_store(max(START_S, timeout_s), host, port)
         worker.join_world(host, port, rank, spec.tp * spec.pp, timeout_s)

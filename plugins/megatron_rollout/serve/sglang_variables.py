@@ -7,6 +7,7 @@ Names are written without the prefix `SGLANG_`, or the older `SGL_`.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import re
@@ -162,12 +163,9 @@ def _token_limit(text: str) -> int | None:
 
 
 def _health_timeout(text: str) -> float | None:
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = math.nan
-    if 0 < seconds < math.inf:
-        return seconds
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
     if text:
         logger.warning("SGLANG_HEALTH_CHECK_TIMEOUT must be a positive number of seconds, got %r; it is ignored", text)
     return None

@@ -70,7 +70,7 @@ def _most_drafts(args: argparse.Namespace) -> int | None:
 
 def with_draft_defaults(engine: EngineConfig, args: argparse.Namespace) -> EngineConfig:
     """Apply --speculative-by-default: turn on n-gram speculative decoding and Gumbel noise, unless flags say otherwise."""
-    if not getattr(args, "speculative_by_default", False) or args.no_rollout_drafts or engine.deterministic:
+    if not args.speculative_by_default or args.no_rollout_drafts or engine.deterministic:
         return engine
     defaults: dict[str, Any] = {}
     if not engine.speculative_algorithm:

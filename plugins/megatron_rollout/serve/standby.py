@@ -13,9 +13,9 @@ import signal
 import stat
 import subprocess
 import sys
-import time
 from multiprocessing.connection import Connection
 
+from megatron_rollout.runtime.threads import wait_until
 from megatron_rollout.serve.rank_process import CellEnded, RankProcess, kill_ranks
 
 #: Holds the process ID and the pipe of each inherited rank.
@@ -35,12 +35,10 @@ class _Child:
         return self.returncode
 
     def wait(self, timeout: float) -> int:
-        deadline = time.monotonic() + timeout
-        while (code := self.poll()) is None:
-            if time.monotonic() > deadline:
-                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
-            time.sleep(0.01)
-        return code
+        wait_until(lambda: self.poll() is not None, timeout, 0.01)
+        if self.returncode is None:
+            raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+        return self.returncode
 
     def kill(self) -> None:
         if self.poll() is None:

@@ -8,7 +8,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from multiprocessing.connection import wait
 from typing import Any
@@ -17,7 +17,7 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
 from megatron_rollout.model.hub import model_name
 from megatron_rollout.rank.progress import HEARTBEAT_S
-from megatron_rollout.serve.args import WATCHDOG_S, make_settings, make_spec, variables_of
+from megatron_rollout.serve.args import make_settings, make_spec
 from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, kill_ranks
 from megatron_rollout.serve.serving import Serving, first_sigterm
@@ -42,7 +42,7 @@ def _check_gpus(needed: int) -> None:
 
 def _gpu_of(args: argparse.Namespace, index: int) -> int:
     """Return the GPU of this node's rank `index`. All GPUs stay visible, because CUDA IPC handles refer to their index."""
-    return args.base_gpu_id + index * getattr(args, "gpu_id_step", 1)
+    return args.base_gpu_id + index * args.gpu_id_step
 
 
 def wait_at_gate(host: str, port: int) -> None:
@@ -72,25 +72,12 @@ def wait_at_gate(host: str, port: int) -> None:
         server.shutdown()
 
 
-class Rank(RankProcess):
-    """The process of a server rank. The constructor sends it its task, which starts the rank.
-
-    Args:
-        number: The rank in the cell.
-        index: The rank on this node.
-        started: The process to use. By default, a new one is started.
-        task: Further inputs of `run_rank`.
-    """
-
-    def __init__(
-        self, args: argparse.Namespace, number: int, index: int, started: RankProcess | None = None, **task: Any
-    ) -> None:
-        self.number = number
-        gpu = _gpu_of(args, index)
-        faults = args.faults_from_stdin and index == 0
-        started = started or RankProcess.start(reads_stdin=faults)
-        super().__init__(started.process, started.pipe)
-        self.pipe.send({"rank": number, "gpu": gpu, "faults": faults, "seed": args.random_seed, **task})
+def start_rank(args: argparse.Namespace, index: int, started: RankProcess | None, **task: Any) -> RankProcess:
+    """Send this node's rank `index` its task, the inputs of `run_rank`. Without `started`, it gets a new process."""
+    faults = args.faults_from_stdin and index == 0
+    process = started or RankProcess.start(reads_stdin=faults)
+    process.pipe.send({"gpu": _gpu_of(args, index), "faults": faults, "seed": args.random_seed, **task})
+    return process
 
 
 def _checked_spec(args: argparse.Namespace, local: int) -> RolloutSpec:
@@ -150,35 +137,34 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
             time.sleep(WATCH_S)
     task = dict(spec=spec, settings=settings, store=store, http_port=http.port if http else 0)
     # The followers of an idle leader wait in a collective, which must not time out.
-    task["dist_timeout_s"] = dist_timeout_s = max(getattr(args, "dist_timeout", START_S), 3 * HEARTBEAT_S)
-    ranks: list[Rank] = []
+    task["dist_timeout_s"] = dist_timeout_s = max(args.dist_timeout, 3 * HEARTBEAT_S)
+    ranks: dict[int, RankProcess] = {}
     try:
         for i in range(local):
-            ranks.append(Rank(args, args.node_rank * local + i, i, started[i] if i < len(started) else None, **task))
+            number = args.node_rank * local + i
+            ranks[number] = start_rank(args, i, started[i] if i < len(started) else None, rank=number, **task)
         _wait_until_up(ranks, max(START_S, dist_timeout_s))
-        watchdog_s = getattr(args, "watchdog_timeout", WATCHDOG_S)
-        serving = Serving({rank.number: rank for rank in ranks}, watchdog_s, has_owner=args.faults_from_stdin)
-        with first_sigterm(catch=not variables_of(args).force_shutdown) as stop:
+        serving = Serving(ranks, args.watchdog_timeout, has_owner=args.faults_from_stdin)
+        with first_sigterm(catch=not args.variables.force_shutdown) as stop:
             if http:
                 print(f"The server is ready: {summary}", file=sys.stderr, flush=True)
                 print(http.url, flush=True)
             serving.watch(stop)
     finally:  # Free the GPU memory before exiting.
-        kill_ranks(ranks)
+        kill_ranks(list(ranks.values()))
 
 
-def _wait_until_up(ranks: Sequence[Rank], timeout_s: float) -> None:
+def _wait_until_up(ranks: Mapping[int, RankProcess], timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
-    starting: dict[Any, Rank] = {rank.pipe: rank for rank in ranks}
+    starting: dict[Any, int] = {rank.pipe: number for number, rank in ranks.items()}
     while starting:
         answered = wait(starting, max(0.0, deadline - time.monotonic()))
         if not answered:
-            late = [rank.number for rank in starting.values()]
-            raise CellEnded(f"ranks {late} did not start within {timeout_s:g} s")
-        rank = starting.pop(answered[0])
+            raise CellEnded(f"ranks {list(starting.values())} did not start within {timeout_s:g} s")
+        number = starting.pop(answered[0])
         try:
-            error = rank.pipe.recv()
+            error = ranks[number].pipe.recv()
         except EOFError:
-            error = f"it exited during startup ({rank.ending()})"
+            error = f"it exited during startup ({ranks[number].ending()})"
         if error:
-            raise CellEnded(f"rank {rank.number}: {error}")
+            raise CellEnded(f"rank {number}: {error}")

@@ -9,7 +9,7 @@ from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.serve.args import make_settings, make_spec, option_problems, parse, tokens
 from megatron_rollout.serve.ignored_flags import DIFFERENCES
-from megatron_rollout.serve.supervisor import Rank, _checked_spec
+from megatron_rollout.serve.supervisor import _checked_spec, start_rank
 
 TUNING = """disable-cuda-graph-padding cuda-graph-max-bs-decode max-loaded-loras lora-eviction-policy
     flashinfer-allreduce-fusion-backend decode-attention-backend enable-torch-compile enable-mixed-chunk hicache-ratio
@@ -63,7 +63,7 @@ def test_ranks_take_every_second_gpu_with_a_step_of_two(checkpoints, monkeypatch
     args = parse(["--model-path", str(checkpoints["qwen3"]), "--tp=2", "--base-gpu-id=1", "--gpu-id-step=2"])
     process = mock.Mock()
     for index in range(2):
-        Rank(args, index, index, process)
+        start_rank(args, index, process)
     assert [call.args[0]["gpu"] for call in process.pipe.send.call_args_list] == [1, 3]
     monkeypatch.setattr("torch.cuda.device_count", lambda: 3)
     monkeypatch.setattr("torch.cuda.is_available", lambda: True)
