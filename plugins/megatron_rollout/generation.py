@@ -324,7 +324,6 @@ class Generation:
 
     @property
     def states(self) -> dict[int, CellState]:
-        """The state of each cell, by index."""
         return {cell.index: self._state(cell) for cell in list(self.cells.values())}
 
     def _state(self, cell: RolloutCell) -> CellState:
@@ -420,7 +419,6 @@ class Generation:
 
 
 def describe_failure(index: int, output: GenerationOutput) -> str:
-    """Format the error of sample `index` for a message."""
     where = f" on server {output.cell}" if output.cell is not None else ""
     return f"sample {index} ({output.request_id}){where}: {output.error}"
 

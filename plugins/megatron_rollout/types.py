@@ -52,7 +52,6 @@ class PromptScoring:
     use_temperature: bool = True
 
     def token_ids_at(self, position: int) -> tuple[int, ...]:
-        """Return the chosen tokens to score at a prompt position."""
         return self.token_ids[position if len(self.token_ids) > 1 else 0] if self.token_ids else ()
 
     @cached_property
@@ -257,7 +256,6 @@ class GenerationRequest:
 
     Attributes:
         request_id: Unique among the requests in flight.
-        sampling: The sampling parameters and the token budget.
         group: Shared by the samples of one prompt, so that they go to the cell that has it in its prefix cache.
         output_ids, logprobs, weight_versions: What an aborted run of this sample generated. The engine continues from
             there with the rest of `sampling.max_new_tokens`.
@@ -322,7 +320,6 @@ class DraftCounts:
 
     @property
     def accept_rate(self) -> float:
-        """The fraction of the proposed draft tokens that were accepted."""
         return self.accepted / max(1, self.proposed)
 
     @property

@@ -314,14 +314,9 @@ class EngineConfig:
 
     @classmethod
     def for_device(cls, kind: str, **overrides: Any) -> EngineConfig:
-        """Return the default settings for a device.
+        """Return the default settings for the device "cuda" or "cpu", or raise ConfigError if they are invalid.
 
-        Args:
-            kind: "cuda" or "cpu". The CPU defaults are float32 and a small KV cache.
-            **overrides: Fields that replace the defaults. Those that are None are ignored.
-
-        Raises:
-            ConfigError: The resulting settings are invalid.
+        The CPU defaults are float32 and a small KV cache. `overrides` replace the defaults, unless they are None.
         """
         raise_if(one_of("device", kind, ("cuda", "cpu")))
         cpu: dict[str, Any] = dict(

@@ -25,13 +25,11 @@ class ConfigError(ValueError):
 
 
 def raise_if(problems: Iterable[str]) -> None:
-    """Raise a ConfigError with all `problems`, if there are any."""
     if problem_list := list(problems):
         raise ConfigError(problem_list)
 
 
 def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]:
-    """Yield a problem if `value` is not one of `choices`."""
     known = list(choices)
     if value not in known:
         yield f"{name} must be one of {known}, got {value!r}"
@@ -170,7 +168,6 @@ def option(
 
 
 def flags_of(config: type) -> list[Flag]:
-    """Return the flags that the fields of the dataclass `config` declare."""
     return [
         replace(flag, sets=config_field.name, unset=config_field.default)
         for config_field in fields(config)

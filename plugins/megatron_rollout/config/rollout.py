@@ -150,7 +150,6 @@ class RolloutConfig:
     # -- rules ------------------------------------------------------------------------------------------------
 
     def _cell_problems(self) -> Iterator[str]:
-        """Yield the problems with the layout and the number of cells."""
         layout, gpus, cells, ranks = self.layout, self.rollout_num_gpus, self.num_rollout_cells, self.ranks_per_cell
         tp, pp = layout.tensor_model_parallel_size, layout.pipeline_model_parallel_size
         if (cp := layout.context_parallel_size) != 1:
@@ -191,7 +190,6 @@ class RolloutConfig:
 
 
 def rollout_spec(config: RolloutConfig, hf_checkpoint: str) -> RolloutSpec:
-    """Return the specification from which each rollout rank is built."""
     second_model = config.colocate and config.dedicated_model
     return RolloutSpec(
         hf_checkpoint=hf_checkpoint,

@@ -111,7 +111,6 @@ class Router:
         """Handle a cell that will not come back. There is nothing to do, as this router holds no requests for one cell."""
 
     def cell_of(self, request_id: str) -> int | None:
-        """Return the cell on which the request is in flight, or None."""
         return self._where.get(request_id)
 
     def in_flight(self, cell: int) -> list[str]:
@@ -124,7 +123,6 @@ class Router:
             self._least[:] = sorted((self.tokens[index], index) for index in self.up)
 
     def _open(self, cell: int) -> bool:
-        """Return whether `cell` can accept another request."""
         return cell in self.up and (self._max_in_flight is None or len(self._in_flight[cell]) < self._max_in_flight)
 
     def _with_its_group(self, request: GenerationRequest, least: int) -> int:

@@ -96,7 +96,6 @@ def build_app(client: LeaderClient, settings: FrontendSettings | None = None) ->
 def _endpoint(
     frontend: Frontend, metrics: Metrics, path: str, handler: control.Handler
 ) -> Callable[[Request], Awaitable[Response]]:
-    """Wrap a handler with the token check, error responses and metrics."""
     accepted = _tokens_for(path, frontend.settings)
     refusal = "a valid bearer token is required (Authorization: Bearer ...)"
     if path in ADMIN_ROUTES and frontend.settings.admin_token:

@@ -47,7 +47,6 @@ class CallSize:
         """Add the memory for one prompt's `shown.n` samples. Raises RequestError 400 once the call is too large.
 
         Args:
-            shown: The client's sampling fields.
             length: The number of tokens in the prompt.
             budget: The maximum number of tokens in a response.
             top_k: The number of top logprobs for each scored position and each generated token.

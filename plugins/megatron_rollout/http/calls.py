@@ -210,7 +210,6 @@ class Frontend:
         return body
 
     async def body[M: protocol.RequestModel](self, request: Request, model: type[M]) -> M:
-        """Read the request's JSON body and validate it as `model`, or raise RequestError."""
         return protocol.parse(model, await self.json(request))
 
     async def control(self, name: str, *, timeout_s: float | None = None, **arguments: Any) -> Any:

@@ -69,7 +69,6 @@ async def health_generate(frontend: Frontend, request: Request) -> Response:
 
 
 async def server_info(frontend: Frontend, request: Request) -> Response:
-    """Describe the model and the server with SGLang's field names."""
     return JSONReply(_server_facts(frontend))
 
 
@@ -381,7 +380,6 @@ async def post_process_weights(frontend: Frontend, request: Request) -> Response
 
 
 async def unsupported_route(frontend: Frontend, request: Request) -> Response:
-    """Answer 400 for an SGLang route that this server does not implement."""
     raise RequestError(400, f"{request.url.path} is not supported by the Megatron engine")
 
 

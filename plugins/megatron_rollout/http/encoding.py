@@ -113,7 +113,6 @@ def packed(typecode: str, values: Iterable[float]) -> Iterator[bytes]:
 
 
 def json_pieces(content: Any) -> Iterator[bytes]:
-    """Yield the JSON of `content`, which may contain `Rows` and `Base64`."""
     yield from _filled(*_with_gaps(content))
 
 

@@ -30,7 +30,6 @@ class RequestError(HTTPException):
 
 
 def bad_field(name: str, problem: str | ValueError) -> RequestError:
-    """Return a 400 error for the request field `name`."""
     return RequestError(400, f"{name}: {problem}", name, cause=problem)
 
 
@@ -71,7 +70,6 @@ def _abridged(text: str, most_bytes: int) -> str:
 
 
 def short_repr(value: Any) -> str:
-    """Abbreviate a client's value for an error message."""
     text = repr(_beginning(value, iter(range(_SHORT))))
     return text if len(text) <= _SHORT else text[: _SHORT - 3] + "..."
 

@@ -80,7 +80,6 @@ class Call:
                     self._samples_named.setdefault(name, []).append(request.request_id)
 
     def selected(self, abort: Abort) -> set[str]:
-        """Return the request ids of the samples that `abort` selects."""
         if not abort.prefix:
             return set(self._samples_named.get(abort.rid, ()))
         return {
@@ -110,7 +109,6 @@ class InFlight:
 
     @property
     def arriving(self) -> int:
-        """The number of calls that have arrived, but have not been submitted to the engine yet."""
         return len(self._arriving)
 
     @contextlib.contextmanager
@@ -158,7 +156,6 @@ class InFlight:
             self.abort_call(call)
 
     def abort_call(self, call: Call) -> None:
-        """Abort the unfinished samples of a submitted call."""
         for name in call.unfinished:
             self._client.abort(name)
 

@@ -54,7 +54,6 @@ class EngineStatus:
 
     @property
     def kv_usage(self) -> float:
-        """The fraction of the KV cache in use, in [0, 1]."""
         return self.used_tokens / self.kv_capacity_tokens if self.kv_capacity_tokens else 0.0
 
 
@@ -140,9 +139,7 @@ class LeaderClient:
     def call(self, name: str, **arguments: Any) -> Future[Any]:
         """Queue the command `RolloutRank.do_<name>` to run on every rank between two engine steps.
 
-        Returns:
-            A future of the result. It raises ValueError for invalid arguments, and EngineFailed after an engine
-                failure.
+        The future raises ValueError for invalid arguments, and EngineFailed after an engine failure.
         """
         answer = self._loop.call(name, **arguments)
         if name == "pause" and arguments.get("mode") == "abort":

@@ -141,11 +141,9 @@ class Metrics(Collector):
             self._latencies[name].observe(output.decode_s / (len(output.output_ids) - 1))
 
     async def scrape(self, frontend: Frontend, request: Request) -> Response:
-        """Handle `/metrics` in the Prometheus text format."""
         return Response(generate_latest(self._registry), media_type=CONTENT_TYPE_LATEST)
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the engine's current gauges and counters."""
         status = self._frontend.client.status()
         now, sampled_tokens = time.monotonic(), status.counters.sampled_tokens
         then, tokens = self._scraped

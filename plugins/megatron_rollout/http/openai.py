@@ -161,7 +161,6 @@ Body = CompletionRequest | ChatRequest
 
 
 async def models(frontend: Frontend, request: Request) -> Response:
-    """Handle `/v1/models` and `/v1/models/{model}`."""
     card = {
         "id": frontend.model_name,
         "object": "model",

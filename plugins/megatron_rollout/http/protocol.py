@@ -46,8 +46,6 @@ def json_logprob(logprob: float | None) -> float | None:
 
 
 class JSONReply(Response):
-    """A JSON response that is serialized with orjson."""
-
     media_type = "application/json"
 
     def render(self, content: Any) -> bytes:

@@ -368,7 +368,6 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
 
 
 def routed_experts_field(output: GenerationOutput, asked: RoutingReplayFields) -> dict[str, Base64]:
-    """Return the field with a sample's routed experts from `routed_experts_start_len` on."""
     experts = output.routed_experts or b""
     row = len(experts) // max(1, len(output.prompt_ids) + len(output.output_ids) - 1)
     return {"routed_experts": Base64(sliced(experts, asked.routed_experts_start_len * row))}
@@ -397,7 +396,6 @@ def check_experts(frontend: Frontend, asked: RoutingReplayFields, prompt_length:
 
 
 def _finish_reason(output: GenerationOutput) -> dict[str, Any]:
-    """Return SGLang's `finish_reason` object, whose type is "stop", "length" or "abort"."""
     if output.finish_reason == "stop":
         return {"type": "stop", "matched": output.matched_stop}
     if output.finish_reason == "length":

@@ -34,8 +34,6 @@ def requests_of(
 
     Args:
         defaults: Sampling parameters that the per-row columns override or, for stop conditions, extend.
-        prefix: Prefix of the request ids.
-        pad_token_id: The token that pads `input_ids`.
         seeds: One seed per row, used if the batch has no `seeds` column.
 
     Raises:

@@ -302,7 +302,6 @@ class MegatronGeneration(RefitGeneration):
             self.call_all("start_profile")
 
     def stop_gpu_profiling(self) -> None:
-        """Stop the profiler that `start_gpu_profiling` started."""
         if not self.config.colocate:
             self.call_all("stop_profile")
 

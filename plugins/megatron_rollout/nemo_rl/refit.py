@@ -110,9 +110,7 @@ class RefitGeneration(Generation):
     def rebuild_collective(self, membership: Any, ip: str, port: int) -> list[Any]:
         """Join only some cells to a new process group with the trainer, and return one Ray reference per cell.
 
-        Args:
-            membership: A NeMo RL `RefitMembership`, with `shard_prefixes` and `train_world_size`.
-            ip, port: The address of the trainer's rendezvous store.
+        `membership` is a NeMo RL `RefitMembership`. `ip` and `port` are those of the trainer's rendezvous store.
         """
         return self._join(membership.shard_prefixes, ip, port, membership.train_world_size)
 

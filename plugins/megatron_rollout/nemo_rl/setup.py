@@ -63,10 +63,8 @@ def merged_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
 def effective_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the `megatron_cfg` that generation uses under a NeMo RL policy configuration.
 
-    This is the trainer's if training and generation share one model, and `merged_megatron_cfg(config)` otherwise.
-
-    Raises:
-        ConfigError: The generation options request context parallelism or an invalid layout.
+    This is the trainer's if training and generation share one model, and `merged_megatron_cfg(config)` otherwise. Its
+    errors are raised in both cases.
     """
     merged, training = merged_megatron_cfg(config), config["megatron_cfg"]
     if is_colocated(config) and layout_of(merged).shares_model_with(layout_of(training)):
@@ -160,7 +158,6 @@ def validate_settings(master_config: object) -> None:
 
 
 def problems_of(check: Callable[[Any], Any], config: Any) -> list[str]:
-    """Return the problems in the ConfigError that `check(config)` raises, if any."""
     try:
         check(config)
     except ConfigError as error:
@@ -270,11 +267,7 @@ class PortHolder(HeldPort):
 def reserve_http_server_addresses(
     cluster: Cluster, config: RolloutConfig | Mapping[str, Any]
 ) -> tuple[list[str], dict[int, int], list[Any]]:
-    """Reserve an HTTP address for each cell before any rollout process starts.
-
-    Args:
-        cluster: The resources of the rollout cells. Its placement groups are reserved if necessary.
-        config: A `RolloutConfig` or a NeMo RL policy configuration.
+    """Reserve an HTTP address for each cell before any rollout process starts, and the placement groups if necessary.
 
     Returns:
         (base URLs, {leader rank: port}, holder actors), in cell order. The caller must `ray.kill` the holders once the

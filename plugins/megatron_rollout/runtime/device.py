@@ -19,7 +19,6 @@ FORMER_NCCL, NEW_NCCL = "nccl-legacy", "nccl2"
 
 
 def on_gpu() -> bool:
-    """Return whether this process can use a CUDA GPU."""
     return torch.cuda.is_available()
 
 
@@ -33,7 +32,6 @@ def runs_triton() -> bool:
 
 
 def device() -> torch.device:
-    """Return the current CUDA device, or the CPU if there is no GPU."""
     if on_gpu():
         return torch.device("cuda", torch.cuda.current_device())
     return torch.device("cpu")
@@ -117,7 +115,6 @@ def setup_process(*, threads: int = 1, local_rank: int = 0, deterministic: bool 
     """Prepare this process to run a Megatron model. Call it before megatron-core builds anything.
 
     Args:
-        threads: Number of torch CPU threads.
         local_rank: Index of the GPU to use.
         deterministic: Allow only deterministic kernels, and configure cuBLAS accordingly.
     """

@@ -122,12 +122,10 @@ def _write_record(directory: Path, files: Iterable[str]) -> None:
 
 #: Weight versions kept on disk. Readers may still be opening the one before the newest.
 _KEPT = 2
-# Matches the version number in a directory name.
 _NUMBER = re.compile(r"v0*(\d+)$")
 
 
 def directory_of(root: str | Path, version: int) -> Path:
-    """Return the directory of a weight version under `root`."""
     return Path(root) / f"v{version:09d}"
 
 

@@ -19,11 +19,7 @@ class InjectedFault(RuntimeError):
 
 
 def arm_fault(point: str, how: str) -> None:
-    """Make this process fail once, the next time it reaches `point`. The point "now" fails immediately.
-
-    Raises:
-        ValueError: `how` is not a known kind of fault.
-    """
+    """Make this process fail once, the next time it reaches `point`. The point "now" fails immediately."""
     if how not in (*HOWS, DELAY):
         raise ValueError(f"the kind of fault must be one of {', '.join((*HOWS, DELAY))}, got {how!r}")
     _armed[point] = how
@@ -32,7 +28,6 @@ def arm_fault(point: str, how: str) -> None:
 
 
 def fault_point(point: str) -> None:
-    """Trigger the fault that is armed for `point`, if there is one."""
     how = _armed.pop(point, None)  # `pop` is atomic, so only one thread triggers the fault.
     if how == DELAY:
         time.sleep(1.0)

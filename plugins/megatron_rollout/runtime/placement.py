@@ -196,10 +196,7 @@ class Cluster:
         self.reservation: list[list[Any]] = []
 
     def place(self, cells: Cells, timeout_s: float = 120.0) -> list[list[Any]]:
-        """Reserve placement groups for the cells. Later calls return the same reservation.
-
-        Returns:
-            Ray's scheduling strategies, nested as [cell][rank].
+        """Reserve placement groups for the cells once, and return Ray's scheduling strategies, nested as [cell][rank].
 
         Raises:
             ValueError: The cells do not need exactly this cluster's bundles.

@@ -62,7 +62,6 @@ class CellProcess:
         return own_host(), os.getpid()
 
     def arm_fault(self, point: str, how: str) -> None:
-        """Arm a fault in this process. See `fault_injection.arm_fault`."""
         arm_fault(point, how)
 
     def take_timeline(self) -> list[Span]:

@@ -79,7 +79,6 @@ class HostName(str):
 
 
 def own_host() -> HostName:
-    """Return the name of this process's host."""
     host = HostName(socket.gethostname())
     with open("/proc/sys/kernel/random/boot_id") as boot:
         host.namespace = boot.read(), os.stat("/proc/self/ns/pid").st_ino

@@ -32,7 +32,6 @@ def add_span(track: str, name: str, begin: float, end: float, **details: Any) ->
 
 @contextlib.contextmanager
 def span(track: str, name: str, **details: Any) -> Iterator[None]:
-    """Record the `with` block as a span."""
     begin = time.time()
     try:
         yield

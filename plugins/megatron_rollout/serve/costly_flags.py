@@ -13,8 +13,7 @@ def flag_costs(
 ) -> Iterator[str]:
     """Yield each flag that makes the server slower than its default, with its effect.
 
-    Args:
-        default_requests, watchdog_s: The server's values without --max-running-requests and --watchdog-timeout.
+    `default_requests` and `watchdog_s` are the server's values without --max-running-requests and --watchdog-timeout.
     """
     if engine.cuda_graph_impl == "none":
         flag = "--cuda-graph-backend-decode disabled" if args.cuda_graph_backend_decode == "disabled" else ""

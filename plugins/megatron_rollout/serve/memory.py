@@ -79,7 +79,6 @@ def can_shard(architecture: Architecture, tp: int, pp: int) -> bool:
 
 
 def dividing_layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
-    """Yield the (TP, PP) layouts by which the model can be sharded (see `can_shard`), with the fewest GPUs first."""
     return (layout for layout in _LAYOUTS if can_shard(architecture, *layout))
 
 

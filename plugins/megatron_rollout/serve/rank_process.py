@@ -114,7 +114,6 @@ class RankProcess:
         return result
 
     def ending(self) -> str:
-        """Name the signal or exit code that ended the process."""
         code = self.process.wait(5.0)
         return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 

@@ -86,7 +86,6 @@ def _checked_spec(args: argparse.Namespace, local: int) -> RolloutSpec:
 
 
 def _summary(spec: RolloutSpec) -> str:
-    """Return the startup summary for the log: the model, the hardware, the context length and the KV cache size."""
     from megatron_rollout.runtime.device import gpu_count
 
     engine = spec.engine

@@ -17,11 +17,7 @@ _LONGEST_GAP_S = 1.0
 
 
 class Watchdog:
-    """Watches the step loops of the `ranks` on one node.
-
-    Attributes:
-        latest: Each rank's latest report.
-    """
+    """Watches the step loops of the `ranks` on one node. `latest` has each rank's latest report."""
 
     def __init__(self, ranks: Iterable[int], timeout_s: float) -> None:
         self._limits = {
@@ -34,7 +30,6 @@ class Watchdog:
         self._still_s = dict.fromkeys(self.latest, 0.0)
 
     def hear(self, rank: int, progress: Progress) -> None:
-        """Record a rank's progress report, and reset its timer if the rank has progressed."""
         if progress != self.latest[rank]:
             self.latest[rank] = progress
             self._still_s[rank] = 0.0

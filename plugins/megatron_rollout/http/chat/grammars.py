@@ -97,7 +97,6 @@ def _json_call(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, An
 
 
 def _arguments(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, Any]) -> str:
-    """Return the rule for a tool's arguments."""
     if not re.fullmatch(r'[^<>{"\\\s\x00-\x1f]{1,256}', name) or set(name) & set(layout.call) & set("(["):
         raise ValueError(f"the tool name {name!r:.80} cannot be written in a call; use letters, digits, _ and -")
     try:
@@ -112,8 +111,6 @@ def _arguments(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, An
 
 
 class _Rules:
-    """Collects the rules of one grammar."""
-
     def __init__(self, tags: Mapping[str, int]) -> None:
         self.lines: dict[object, str] = {}
         self._size = 0
@@ -244,7 +241,6 @@ class _Arguments:
         return first
 
     def _member(self, key_regex: str, key: str, schemas: Sequence[Any]) -> str:
-        """Return a rule for a key and its value."""
         before, after = self._layout.around_value
         text = self._rules.text
         if self._layout.quote:
@@ -328,7 +324,6 @@ class _Arguments:
         return name
 
     def _items(self, key: str, one: Alternative) -> str:
-        """Return a rule for the items of an array."""
         tables = []
         for part in one.parts.values():
             if isinstance(items := part.get("items", True), list):

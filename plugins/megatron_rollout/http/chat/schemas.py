@@ -57,7 +57,6 @@ class Alternative(NamedTuple):
         return list(dict.fromkeys((*named, *self.required())))
 
     def required(self) -> list[str]:
-        """Return the keys that an object must have."""
         return [key for keys in self.each("required") for key in several(keys) if isinstance(key, str)]
 
     def member(self, key: str | None) -> list[Any]:

@@ -35,7 +35,6 @@ class MessageReader:
         thinking: Whether the prompt ends inside reasoning. None leaves reasoning in the content.
         parser: One of `FORMATS`, or "auto" to detect the format from the response.
         parallel: Whether the message may have several calls. Otherwise it has only the first.
-        tags: The tags that enclose reasoning.
         prefix: Text that is read before the response.
         enforced: Whether a grammar has enforced the format of the calls.
         gap: The whitespace that the chat template writes between content and a call. The content keeps any more than
