@@ -163,7 +163,7 @@ def _wait_until_up(ranks: Mapping[int, RankProcess], timeout_s: float) -> None:
         number = starting.pop(answered[0])
         try:
             error = ranks[number].pipe.recv()
-        except EOFError:
+        except (EOFError, ConnectionError):  # A rank that has not read its task resets the connection.
             error = f"it exited during startup ({ranks[number].ending()})"
         if error:
             raise CellEnded(f"rank {number}: {error}")
