@@ -92,6 +92,7 @@ def is_image_part(part: Any) -> bool:
 
 
 def chat_images(messages: list[dict[str, Any]]) -> list[Any]:
+    """Return the images of a conversation in order."""
     contents = [message["content"] for message in messages if isinstance(message.get("content"), list)]
     parts = [part for content in contents for part in content if is_image_part(part)]
     # Clients put an image's limits beside `image_url` or inside it.

@@ -79,6 +79,7 @@ def can_shard(architecture: Architecture, tp: int, pp: int) -> bool:
 
 
 def dividing_layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
+    """Yield the (TP, PP) layouts that can shard the model, with the fewest GPUs first."""
     return (layout for layout in _LAYOUTS if can_shard(architecture, *layout))
 
 
