@@ -222,12 +222,12 @@ class ModelledServer:
 
     @property
     def prefilled(self) -> int:
-        return sum(engine.prefill_counts.tokens for engine in self._engines)
+        return sum(engine.counters.prefill.tokens for engine in self._engines)
 
     @property
     def advised_limit(self) -> int | None:
         """The limit for the client that the server would log."""
-        return advised_limit(sum((engine.prefill_counts for engine in self._engines), PrefillCounts()))
+        return advised_limit(sum((engine.counters.prefill for engine in self._engines), PrefillCounts()))
 
     def add(self, name: str, prompt: tuple[int, ...], length: int, limit: int) -> None:
         """Queue a request for at most `limit` tokens, whose answer stops after `length`."""

@@ -45,12 +45,12 @@ def pace_generation(module):
     step = module.StepLoop._step
 
     def paced_step(loop):
-        began, requests, before = time.time(), loop.outstanding(), loop.rank.engine.prefill_counts.tokens
+        began, requests, before = time.time(), loop.outstanding(), loop.rank.engine.counters.prefill.tokens
         resolve, finished = loop._resolve, []
         loop._resolve = finished.append  # No response leaves before its step has ended.
         step(loop)
         del loop._resolve
-        prefilled = loop.rank.engine.prefill_counts.tokens - before
+        prefilled = loop.rank.engine.counters.prefill.tokens - before
         cost = SETTINGS["step_s"] + requests * SETTINGS["request_s"] + prefilled * SETTINGS["prefill_token_s"]
         record(f"steps-{os.getpid()}", began, requests, prefilled)
         time.sleep(max(0.0, began + cost - time.time()))

@@ -19,5 +19,5 @@ def check_paged_attention(decode, prefill):
     cu_q = torch.cat((torch.zeros(1, device="cuda"), queries.cumsum(0))).int()
     cu_k = torch.cat((torch.zeros(1, device="cuda"), lengths.cumsum(0))).int()
     packed = torch.randn(int(queries.sum()), heads, dim, device="cuda", dtype=torch.bfloat16)
-    expected = reference.varlen(packed, k, v, cu_q, cu_k, 256, 700, block_table=table)
+    expected = reference.varlen(packed, k, v, cu_q, cu_k, block_table=table)
     assert (prefill(packed, k, v, lengths, table, cu_q, cu_k).float() - expected.float()).abs().max() < 0.03

@@ -57,7 +57,7 @@ def test_sound_kernels_keep_the_drafts_and_the_check_changes_no_sample(make_rank
     unchecked = make_rank("small-cpu", **SMALL | DEFAULT | settings).engine
     assert engine.config.draft_tokens and DROPPED not in caplog.text
     if "max_sequence_length" not in settings:
-        assert samples(engine) == samples(unchecked) and engine.draft_counts.proposed
+        assert samples(engine) == samples(unchecked) and engine.counters.drafts.proposed
 
 
 @pytest.mark.parametrize("gumbel", [False, True], ids=["uniform", "gumbel"])
@@ -106,6 +106,6 @@ def test_with_too_little_memory_the_samples_are_those_of_a_plain_engine(make_ran
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda *_: (2**20, 2**37))
     engine = make_rank("small-cpu", **SMALL | DEFAULT).engine
     assert caplog.text.count(DROPPED) == 1 and "too little memory left for speculative decoding" in caplog.text
-    assert samples(engine) == expected and not engine.draft_counts.steps and engine.drafts_off_reason == LACKS_MEMORY
+    assert samples(engine) == expected and not engine.counters.drafts.steps and engine.drafts_off_reason == LACKS_MEMORY
     asked_for = make_rank("small-cpu", **SMALL | DEFAULT | dict(draft_defaults=("sampling_noise",))).engine
     assert asked_for.config.draft_tokens and asked_for.sampler.gumbel

@@ -41,7 +41,7 @@ def _live(rank, world, checkpoint, seed, features):
         model.output_layer.weight.data /= 8
     answers = Script(engine, 0.7).answers if engine.config.draft_tokens else None
     seen = live(engine, reference, seed, count=16, tolerance=5e-5, answers=answers)
-    return seen + Counter(accepted=engine.draft_counts.accepted)
+    return seen + Counter(accepted=engine.counters.drafts.accepted)
 
 
 @pytest.mark.parametrize(

@@ -62,7 +62,7 @@ def _generate(rank, world, checkpoint, vocabulary, drafts, lengths, longest_prom
             step()
     while engine.has_work:
         step()
-    assert engine.draft_counts.proposed or not drafts
+    assert engine.counters.drafts.proposed or not drafts
     return [(o.prompt_ids, o.output_ids, o.logprobs) for o in outputs.values()]
 
 

@@ -40,7 +40,7 @@ def test_true_on_policy_gives_the_same_bits(make_rank):
             each, prompts(12, 8000), lambda i: SamplingParams(max_new_tokens=80, ignore_eos=True, seed=i, top_p=0.9)
         )
     Script(engine, 0.7).answers.update(expected := finish(plain))
-    assert finish(engine) == expected and engine.draft_counts.tokens_per_step > 1.5
+    assert finish(engine) == expected and engine.counters.drafts.tokens_per_step > 1.5
 
 
 @pytest.mark.alone
@@ -73,7 +73,7 @@ def test_the_kernels_for_drafts_can_be_turned_off(make_rank, monkeypatch):
             prompts(3, 8000),
             lambda i: SamplingParams(max_new_tokens=16, ignore_eos=True, temperature=i, seed=i),
         )
-        runs.append(({name: out.output_ids for name, out in finish(engine).items()}, engine.draft_counts))
+        runs.append(({name: out.output_ids for name, out in finish(engine).items()}, engine.counters.drafts))
     assert runs[0] == runs[1] and runs[0][1].accepted
 
 

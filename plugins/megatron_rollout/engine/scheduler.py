@@ -114,11 +114,6 @@ class Scheduler(DynamicInferenceEngine):
         check_allocator(context)
         check_admission(self)
 
-    @property
-    def preemptions(self) -> int:
-        """How often a sample was preempted because the KV cache was full."""
-        return self._counters.preemptions
-
     def add(self, sample: Sample) -> None:
         """Queue a new sample. A short one overtakes long ones that came just before it, so health checks do not starve."""
         arrival = self.context.step_count

@@ -248,7 +248,7 @@ class StepLoop(threading.Thread):
         self.stepped_at = time.monotonic()
         self._busy = begin, time.time(), steps + 1
         if self.is_leader and self._prefill_log.is_due(self.stepped_at):
-            self._prefill_log.note(self.rank.engine.prefill_counts, self.stepped_at)
+            self._prefill_log.note(self.rank.engine.counters.prefill, self.stepped_at)
         for delta in result.deltas:
             _, on_delta = self._samples.get(delta.request_id, (None, None))
             if on_delta is not None:

@@ -122,9 +122,9 @@ def length_sorted_bins(lengths: Sequence[int], budget: int) -> list[list[int]]:
 
 
 def schedule_micro_batches(
-    packed: Sequence[list[int]], costs: Sequence[float], *, ranks: int = 1, multiple_of: int = 1
+    packed: Sequence[list[int]], costs: Sequence[float], *, ranks: int = 1
 ) -> list[list[list[int]]]:
-    """Distribute a cell's micro-batches across its data-parallel ranks.
+    """Distribute a cell's micro-batches across its data-parallel `ranks`.
 
     The ranks share collectives, so each must run the same number of micro-batches, and at least one. The largest
     micro-batches are halved to reach that number. If that is not enough, empty ones are appended, which run as padding
@@ -133,8 +133,6 @@ def schedule_micro_batches(
     Args:
         packed: The sample indices of each micro-batch.
         costs: The cost of each sample.
-        ranks: Number of data-parallel ranks.
-        multiple_of: Must divide the number of micro-batches per rank, as virtual pipelining requires.
 
     Returns:
         Sample indices, nested as [rank][micro-batch][sample].
@@ -144,7 +142,7 @@ def schedule_micro_batches(
         return sum(costs[i] for i in rows)
 
     packed = sorted(packed)
-    for _ in range(-len(packed) % (ranks * multiple_of)):
+    for _ in range(-len(packed) % ranks):
         divisible = [rows for rows in packed if len(rows) > 1]
         if not divisible:
             break
@@ -152,7 +150,7 @@ def schedule_micro_batches(
         packed.remove(largest)
         packed += [[largest[at] for at in half] for half in seqlen_balanced_partitions([costs[i] for i in largest], 2)]
     parts = seqlen_balanced_partitions([cost(rows) for rows in packed], ranks, sizes="equal")
-    count = pad_length(max(1, len(parts[0])), multiple_of)
+    count = max(1, len(parts[0]))
     return [[packed[at] for at in part] + [[] for _ in range(count - len(part))] for part in parts]
 
 

@@ -165,7 +165,7 @@ def _run_agents(engine, agents=24, turns=12, rewrite=False, each_step=lambda ste
             engine.add(_request(number, prompt, rng.randint(4, 20)))
         away = [one for one in away if one[0] > step]
         if not (away or engine.has_work):
-            return engine.prefill_counts.tokens / least
+            return engine.counters.prefill.tokens / least
         for output in engine.step().finished:
             number = int(output.request_id)
             left[number] -= 1
@@ -310,12 +310,12 @@ def _waits(rank, world, checkpoint, options):
             kind = "turn" if name.isdigit() else "single"
             waits[kind] = max(waits[kind], step - sent.pop(name))
             engine.abort([name] * (kind == "single"))
-        if step > 100 and engine.prefill_counts.held_requests and step % 20 == 0:
+        if step > 100 and engine.counters.prefill.held_requests and step % 20 == 0:
             engine.add(_request(f"judge {step}", _text(rng, 200), 2000))
         engine.scheduler.now = step + 1
 
     _run_agents(engine, each_step=each_step)
-    return waits, engine.scheduler.samples, engine.prefill_counts
+    return waits, engine.scheduler.samples, engine.counters.prefill
 
 
 @pytest.mark.e2e
@@ -375,7 +375,7 @@ def _after_the_rule_ends(rank, world, checkpoint):
         engine.add(_request(f"later {len(waiting)}", (6,), 50))
         engine.step()
         waiting.append(len(engine.scheduler.waiting_request_ids))
-    return waiting, engine.schedule[-1][0], engine.prefill_counts.overdue_turns
+    return waiting, engine.schedule[-1][0], engine.counters.prefill.overdue_turns
 
 
 def test_held_turns_get_their_places_back_when_holding_no_longer_pays(one_rank, checkpoints):
@@ -426,7 +426,7 @@ def _calls_per_held_step(rank, world, checkpoint):
         sys.setprofile(lambda *_, calls=calls: next(calls))
         engine.step()
         sys.setprofile(None)
-        counts.append((engine.prefill_counts.held_requests, next(calls)))
+        counts.append((engine.counters.prefill.held_requests, next(calls)))
     return counts
 
 

@@ -45,7 +45,7 @@ def _generate(rank, world, checkpoint, fused):
         engine.add(GenerationRequest(str(number), (3, 4, 5) * (1 + number), sampling))
         for _ in range(3):
             engine.step()
-    return {name: (out.output_ids, out.logprobs) for name, out in drain(engine).items()}, engine.draft_counts
+    return {name: (out.output_ids, out.logprobs) for name, out in drain(engine).items()}, engine.counters.drafts
 
 
 @pytest.mark.interpreter

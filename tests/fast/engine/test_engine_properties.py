@@ -22,7 +22,7 @@ def _lives(rank, world, checkpoint, seeds, options):
             model.output_layer.weight.data /= 8
     of_states = watch_states(engine) if engine.architecture.recurrent else Counter()
     seen = sum((live(engine, reference, seed) for seed in seeds), Counter())
-    return seen + of_states + Counter(preemption=engine.scheduler.preemptions)
+    return seen + of_states + Counter(preemption=engine.counters.preemptions)
 
 
 CASES = [

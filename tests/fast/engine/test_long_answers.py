@@ -24,7 +24,7 @@ def _generate(rank, world, checkpoint, algorithm):
     outputs = drain(engine, limit=sum(LENGTHS))
     engine.drop_prefix_cache()
     assert engine.context.kv_block_allocator.pool_avail == free, "blocks have leaked"
-    return [outputs[str(seed)] for seed in range(len(LENGTHS))], engine.scheduler.preemptions
+    return [outputs[str(seed)] for seed in range(len(LENGTHS))], engine.counters.preemptions
 
 
 @pytest.mark.slow

@@ -114,7 +114,7 @@ def _lives(rank, world, checkpoint, seeds, layout, padded):
                 seen.update({output.finish_reason: 1, "two versions": len(output.weight_versions) > 1})
         for output in done:
             _check(reference, requests[output.request_id], output)
-    return +seen, engine.draft_counts
+    return +seen, engine.counters.drafts
 
 
 @pytest.mark.parametrize(

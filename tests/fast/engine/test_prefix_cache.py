@@ -70,7 +70,7 @@ def _overflow(rank, world, checkpoint, prefix_cache):
                 left[delta.request_id] -= 1
                 engine.abort([delta.request_id] * (not left[delta.request_id]))
     assert engine.counters.generated_tokens == generated
-    return (engine.context.lifetime_prefill_token_count - prompts) / generated, engine.scheduler.preemptions
+    return (engine.context.lifetime_prefill_token_count - prompts) / generated, engine.counters.preemptions
 
 
 @pytest.mark.e2e

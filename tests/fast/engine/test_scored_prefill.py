@@ -146,7 +146,7 @@ def _episode(rank, world, checkpoint, scored):
         start = max(1, len(ids))
         ids += rng.choices(range(1, 120), k=30)
         ids += _run(engine, _request(str(turn), ids, start if scored else None, tokens=3)).output_ids
-    return sum(embedded), engine.prefill_counts.tokens, engine.counters.sampled_tokens
+    return sum(embedded), engine.counters.prefill.tokens, engine.counters.sampled_tokens
 
 
 def test_scored_turns_compute_as_many_tokens_as_others_and_the_counters_include_them(one_rank, checkpoints):

@@ -136,7 +136,7 @@ def _generate_with_drafts(rank, world, checkpoint, name):
     outputs = {}
     while engine.has_work:
         outputs |= {output.request_id: output for output in engine.step().finished}
-    return [(request.sampling, outputs[name]) for name, request in requests.items()], engine.draft_counts
+    return [(request.sampling, outputs[name]) for name, request in requests.items()], engine.counters.drafts
 
 
 @pytest.mark.e2e

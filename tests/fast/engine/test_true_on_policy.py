@@ -153,7 +153,7 @@ def _with_mtp_and_preemption(layout, path):
     engine.step()
     engine.retract()
     outputs = drain(engine).values()
-    assert engine.draft_counts.proposed and len(outputs) == 2
+    assert engine.counters.drafts.proposed and len(outputs) == 2
     return [(list(o.prompt_ids), list(o.output_ids), list(o.logprobs)) for o in outputs]
 
 

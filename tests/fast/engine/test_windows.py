@@ -141,7 +141,7 @@ def _random_events(rank, world, checkpoint, seed, options):
     engine = _engine(checkpoint, 14, **options)
     seen = live(engine, reference, seed, count=12, tolerance=1e-4)
     assert engine.context.windows.available == engine.size.window_pages, "pages have leaked"
-    return seen + type(seen)(preemption=engine.scheduler.preemptions)
+    return seen + type(seen)(preemption=engine.counters.preemptions)
 
 
 _OPTIONS = (

@@ -22,7 +22,7 @@ def _uneven(rank, world, checkpoint):
     for request in _requests(16):
         engine.add(request)
     tokens = {name: output.output_ids for name, output in drain(engine).items()}
-    return engine.config, engine.scheduler.preemptions, tokens
+    return engine.config, engine.counters.preemptions, tokens
 
 
 def test_ranks_take_the_smallest_sizes(two_ranks, checkpoints):

@@ -118,7 +118,7 @@ def _answers(rank, world, spec, count, bias=0.0):
             max_new_tokens=LENGTH, top_k=TOP_K, temperature=TEMPERATURE, ignore_eos=True, seed=seed
         )
         engine.add(GenerationRequest(str(seed), PROMPT, sampling))
-    return [output.output_ids for output in drain(engine).values()], engine.draft_counts.tokens_per_step
+    return [output.output_ids for output in drain(engine).values()], engine.counters.drafts.tokens_per_step
 
 
 @torch.no_grad()

@@ -22,20 +22,19 @@ from megatron_rollout.sharding.split import (
     st.lists(st.integers(1, 100), max_size=30),
     st.one_of(st.none(), st.integers(1, 150)),
     st.integers(1, 4),
-    st.sampled_from([1, 2, 4]),
 )
 @settings(deadline=None)
 def test_all_ranks_of_a_cell_get_the_same_number_of_micro_batches(
-    lengths: list[int], cap: int | None, ranks: int, group: int
+    lengths: list[int], cap: int | None, ranks: int
 ) -> None:
     n = len(lengths)
     packed = first_fit_decreasing(lengths, cap) if cap else [list(range(at, min(at + 3, n))) for at in range(0, n, 3)]
-    by_rank = schedule_micro_batches(packed, lengths, ranks=ranks, multiple_of=group)
+    by_rank = schedule_micro_batches(packed, lengths, ranks=ranks)
     assert sorted(i for rank in by_rank for mb in rank for i in mb) == list(range(n))
     counts = {len(rank) for rank in by_rank}
     assert len(by_rank) == ranks and len(counts) == 1
     count = counts.pop()
-    assert count >= 1 and count % group == 0
+    assert count >= 1
     for rank in by_rank:
         filled = [bool(mb) for mb in rank]
         assert filled == sorted(filled, reverse=True)  # Empty micro-batches come last.
@@ -43,7 +42,7 @@ def test_all_ranks_of_a_cell_get_the_same_number_of_micro_batches(
     # A micro-batch is empty only if no other one can be split.
     if any(not mb for rank in by_rank for mb in rank):
         assert all(len(mb) <= 1 for rank in by_rank for mb in rank)
-    assert schedule_micro_batches(packed, lengths, ranks=ranks, multiple_of=group) == by_rank
+    assert schedule_micro_batches(packed, lengths, ranks=ranks) == by_rank
 
 
 def options(size: int | None, keep: bool = False) -> Namespace:
@@ -76,12 +75,6 @@ def test_micro_batch_counts_are_equal_only_within_a_cell() -> None:
     assert [len(cell[0]) for cell in cells] == [1, 3]
     ranks = schedule_micro_batches(first_fit_decreasing(lengths, 8192), lengths, ranks=2)
     assert [len(rank) for rank in ranks] == [2, 2], "one cell spreads its four micro-batches"
-
-
-def test_counts_for_virtual_pipelining_are_filled_with_empty_micro_batches() -> None:
-    lengths = [51, 60, 70, 80, 90]
-    (rank,) = schedule_micro_batches(first_fit_decreasing(lengths, 100), lengths, multiple_of=4)
-    assert [len(mb) for mb in rank] == [1, 1, 1, 1, 1, 0, 0, 0]
 
 
 def test_only_a_single_sample_may_exceed_the_token_cap(caplog: pytest.LogCaptureFixture) -> None:

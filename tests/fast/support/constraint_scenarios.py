@@ -96,4 +96,4 @@ def constrained_lives(checkpoint, seeds, count=20, tolerance=2e-5, tp=1, pp=1, b
                 else:
                     assert (output.output_ids, output.finish_reason) == (expected.output_ids, expected.finish_reason)
         assert not running
-    return seen + Counter(preemptions=engine.scheduler.preemptions, accepted=engine.draft_counts.accepted)
+    return seen + Counter(preemptions=engine.counters.preemptions, accepted=engine.counters.drafts.accepted)

@@ -62,7 +62,7 @@ def converse(engine, conversations, seed, tolerance=1e-5):
         if not (away or running):
             break
         receive(engine.step().finished, step)
-        seen["held"] += engine.prefill_counts.held_requests > 0
+        seen["held"] += engine.counters.prefill.held_requests > 0
         if running and step % 23 == 22:
             receive(engine.abort([rng.choice(list(running))]), step)
         if step % 50 == 49:
@@ -72,7 +72,7 @@ def converse(engine, conversations, seed, tolerance=1e-5):
     assert not (away or running), "the engine has stalled"
     engine.drop_prefix_cache()
     assert engine.context.kv_block_allocator.pool_avail == free, "blocks have leaked"
-    return +(seen + Counter(repeated=engine.prefill_counts.repeated_tokens))
+    return +(seen + Counter(repeated=engine.counters.prefill.repeated_tokens))
 
 
 EVENTS = {"length", "abort", "prefix hit", "held", "repeated"}

@@ -15,11 +15,11 @@ def _disturbed_step(engine):
     if not (path := os.environ.get("DISTURBANCES")):
         return _step(engine)
     engine.context.draft_length.choose = lambda *_: 2  # In the interpreter, drafts never pay.
-    engine.steps, before = getattr(engine, "steps", 0) + 1, engine.draft_counts
+    engine.steps, before = getattr(engine, "steps", 0) + 1, engine.counters.drafts
     decoding = [sample for sample in engine.scheduler.resident if sample.started and engine.steps % 3 == 0]
     engine.scheduler.preempt(decoding)
     result = _step(engine)
-    after = engine.draft_counts
+    after = engine.counters.drafts
     seen = {"preempted": len(decoding), "snapshots": sum(output.cached_tokens > 0 for output in result.finished)}
     seen["rejected"] = after.proposed - after.accepted - before.proposed + before.accepted
     with open(path, "a") as file:

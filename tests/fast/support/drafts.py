@@ -107,11 +107,11 @@ def speculative_lives(checkpoint, seeds, options, tolerance=2e-5, count=24, **sh
     script = Script(engine, 0)
     of_states = watch_states(engine) if engine.architecture.recurrent else Counter()
     for seed in seeds:
-        script.right, before = (0.7, 1.0, 0.0)[seed % 3], engine.draft_counts
+        script.right, before = (0.7, 1.0, 0.0)[seed % 3], engine.counters.drafts
         seen += live(engine, reference, seed, count, tolerance, script.answers)
-        accepted, proposed = (getattr(engine.draft_counts, x) - getattr(before, x) for x in ("accepted", "proposed"))
+        accepted, proposed = (getattr(engine.counters.drafts, x) - getattr(before, x) for x in ("accepted", "proposed"))
         assert proposed and (accepted > proposed * script.right**3 / 2 if script.right else accepted < proposed / 20)
-    return seen + of_states + Counter(preemption=engine.scheduler.preemptions)
+    return seen + of_states + Counter(preemption=engine.counters.preemptions)
 
 
 def head_agreement(engine, model, script):
@@ -150,7 +150,7 @@ def check_kernels(checkpoint, exact):
         )
         script.answers["turn"], outputs = run_alone(reference, turn), outputs | drain(engine)
         assert (outputs["1"].cached_tokens, outputs["turn"].cached_tokens) == (32, 16)
-    assert 0 < engine.draft_counts.accepted < engine.draft_counts.proposed
+    assert 0 < engine.counters.drafts.accepted < engine.counters.drafts.proposed
     for name, expected in script.answers.items():
         assert outputs[name].output_ids == expected.output_ids
         torch.testing.assert_close(outputs[name].logprobs, expected.logprobs, atol=0 if exact else 1e-4, rtol=0)

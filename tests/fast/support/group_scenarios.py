@@ -106,4 +106,4 @@ def grouped_lives(rank, world, checkpoint, answers, options, tolerance=2e-5):
     seen = Counter()
     for seed, expected in answers.items():
         seen += live(AsTheLeader(engine), _Recorded(expected), seed, REQUESTS, tolerance, script.answers)
-    return seen + Counter(preemption=engine.scheduler.preemptions, accepted=engine.draft_counts.accepted), passes
+    return seen + Counter(preemption=engine._counters.preemptions, accepted=engine.counters.drafts.accepted), passes

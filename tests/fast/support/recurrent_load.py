@@ -138,7 +138,7 @@ def _drive(engine, rng, turns):
                 engine.set_version(engine.version + 1)
             engine.resume()
     assert not running, "the engine has stalled"
-    counts = engine.draft_counts
+    counts = engine.counters.drafts
     seen["full cache"] = engine.counters.preemptions
     seen.update(accepted=counts.accepted, rejected=counts.proposed - counts.accepted)
     return results, seen, offsets

@@ -72,7 +72,7 @@ def check_engine(checkpoint):
         engine.add(request := GenerationRequest(str(number), prompt, SamplingParams(max_new_tokens=5)))
         script.answers[str(number)] = run_alone(reference, request)
     outputs = drain(engine)
-    assert outputs["1"].cached_tokens == 16 and engine.draft_counts.accepted
+    assert outputs["1"].cached_tokens == 16 and engine.counters.drafts.accepted
     for name, expected in script.answers.items():
         assert (outputs[name].output_ids, outputs[name].indexer_topk) == (expected.output_ids, expected.indexer_topk)
         torch.testing.assert_close(outputs[name].logprobs, expected.logprobs, atol=1e-4, rtol=0)

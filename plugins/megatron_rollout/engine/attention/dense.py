@@ -103,7 +103,7 @@ class DenseAttention(Attention):
         if batch.has_prefill:
             bounds = torch.from_numpy(batch.bounds[n:])
             key_bounds = bounds + torch.from_numpy(np.append(0, batch.cached[n:].cumsum()))
-            arguments = q[decoded:], self.keys, self.values, bounds, key_bounds, 0, 0
+            arguments = q[decoded:], self.keys, self.values, bounds, key_bounds
             out[decoded:] = reference.varlen(*arguments, block_table=table[n:], softmax_scale=self.kind.scale)
         return out
 

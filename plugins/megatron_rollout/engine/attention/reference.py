@@ -1,32 +1,28 @@
 """Paged attention in plain torch, which is the reference for the kernels and the backend on a CPU.
 
-`varlen` and `kvcache` follow flash-attn's interface. Both read a KV cache [blocks, block_size, kv_heads, head_dim]
+`varlen` and `kvcache` resemble flash-attn's functions. Both read a KV cache [blocks, block_size, kv_heads, head_dim]
 through a block table, and are causal with the last query aligned to the last key.
 """
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 import torch.nn.functional as F
+from torch import Tensor
 
 from megatron_rollout.model.layers.attention import varlen_attention
 
 
 def varlen(
-    q: torch.Tensor,
-    k: torch.Tensor,
-    v: torch.Tensor,
-    cu_q: torch.Tensor,
-    cu_k: torch.Tensor,
-    max_q: int,
-    max_k: int,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    cu_q: Tensor,
+    cu_k: Tensor,
     *,
-    block_table: torch.Tensor,
+    block_table: Tensor,
     softmax_scale: float | None = None,
-    **_: Any,
-) -> torch.Tensor:
+) -> Tensor:
     """Compute prefill attention of packed queries [tokens, heads, d] over the paged KV cache in plain torch."""
     keys, values, q_lens, k_lens = [], [], [], []
     for q_len, k_len, blocks in zip(cu_q.diff().tolist(), cu_k.diff().tolist(), block_table, strict=False):
@@ -44,15 +40,14 @@ def varlen(
 
 
 def kvcache(
-    q: torch.Tensor,
-    k_cache: torch.Tensor,
-    v_cache: torch.Tensor,
-    cache_seqlens: torch.Tensor,
+    q: Tensor,
+    k_cache: Tensor,
+    v_cache: Tensor,
+    cache_seqlens: Tensor,
     *,
-    block_table: torch.Tensor,
+    block_table: Tensor,
     softmax_scale: float | None = None,
-    **_: Any,
-) -> torch.Tensor:
+) -> Tensor:
     """Compute decode attention of q [requests, 1, heads, d] over the paged KV cache in plain torch.
 
     Keys are gathered into [requests, longest, ...] and masked by length. One batched product replaces a Python loop

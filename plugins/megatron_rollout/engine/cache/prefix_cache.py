@@ -148,18 +148,9 @@ class StateSnapshots:
         self._reading: set[int] = set()
         self._writing: dict[int, int] = {}
 
-    def __contains__(self, key: int) -> bool:
-        return key in self._saved
-
     def longest(self, hashes: Sequence[int]) -> int:
         """Return the length, in blocks, of the longest prefix that has a snapshot."""
         return next((count for count in range(len(hashes), 0, -1) if hashes[count - 1] in self._saved), 0)
-
-    def read(self, key: int) -> int:
-        """Return the slot of a snapshot that this step starts from, and protect it from eviction during the step."""
-        self._saved.move_to_end(key)
-        self._reading.add(key)
-        return self._saved[key]
 
     def write(self, key: int) -> int | None:
         """Return the slot in which this step saves a snapshot, or None if it exists or no slot can be spared."""

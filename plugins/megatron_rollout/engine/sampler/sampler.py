@@ -451,9 +451,9 @@ class RequestSampler:
 
         return exact_logprobs(logits, tokens, self._tables["temperature"][slots], self.vocab_size)
 
-    def _log_softmax(self, logits: torch.Tensor, requests: torch.Tensor | slice = slice(None)) -> torch.Tensor:
+    def _log_softmax(self, logits: torch.Tensor, requests: torch.Tensor) -> torch.Tensor:
         temperature = self._tables["temperature"][self._slots[requests], None]
-        logits = logits[: len(temperature), : self.vocab_size].float()
+        logits = logits.float()
         return (logits if self.raw_logprobs else logits / temperature).log_softmax(-1)
 
 
