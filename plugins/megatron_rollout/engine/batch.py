@@ -30,7 +30,7 @@ class Batch:
         places: [tokens], each token's KV cache slot, block * block size + offset.
         states: [requests, 4], for recurrent layers: the slot to read (-1 for an empty state), the slot to write, the slot of
             a snapshot, and the count of a prefill's tokens after which the snapshot is taken (0 for none).
-        ids: [requests], the scheduler's request ids. By default they are -1, which stands for an unknown request.
+        ids: [requests], the scheduler's request ids. With -1, a request's whole row of `table` is uploaded.
         block_counts: [requests], the number of blocks in each row of `table`.
         position_offsets: [decoding], the mRoPE offsets. Like `images`, it is empty until the engine has had an image.
         images: The images of each prefill's request.
@@ -55,21 +55,16 @@ class Batch:
     positions: np.ndarray
     places: np.ndarray
     states: np.ndarray
+    ids: np.ndarray
+    block_counts: np.ndarray
     position_offsets: Sequence[int] = ()
     images: Sequence[Sequence[PromptImage]] = ()
     width: int = 1
     lag: int = 0
     next_token: int = 0
-    ids: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
-    block_counts: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
     page_of: np.ndarray | None = None
     to_score: Mapping[int, Sample] = field(default_factory=dict)
     stored: np.ndarray | None = None
-
-    def __post_init__(self) -> None:
-        if not len(self.ids):  # Without ids, the whole table is uploaded.
-            self.ids = np.full(len(self.table), -1)
-            self.block_counts = (self.table >= 0).sum(1)
 
     @property
     def decode_tokens(self) -> int:
@@ -105,25 +100,3 @@ class Batch:
         arrays = {name: getattr(self, name)[:n] for name in by_request}
         arrays |= {name: getattr(self, name)[first] for name in ("tokens", "positions", "places")}
         return replace(self, sampling=n, counts=np.ones(n, np.int32), width=1, lag=self.lag + self.width - 1, **arrays)
-
-    @classmethod
-    def dummy(cls, block: int, block_size: int, slot: int, *, prefill: bool, tokens: int = 1, state_slot: int) -> Batch:
-        """Return a batch of one fake request, for warm-up and idle steps.
-
-        It writes only to the spare KV `block`, request `slot` and `state_slot`.
-        """
-        zero = np.zeros(1, np.int32)
-        return cls(
-            decoding=int(not prefill),
-            sampling=1,
-            slots=zero + slot,
-            cached=zero,
-            counts=zero + tokens,
-            table=np.full((1, -(-tokens // block_size)), block, np.int32),
-            shared=zero[: not prefill],
-            tokens=zero.repeat(tokens),
-            positions=zero.repeat(tokens),
-            places=zero.repeat(tokens) + block * block_size,
-            states=np.array([[-1, state_slot, 0, 0]], np.int32),
-            stored=np.zeros((1, 3), np.int32),
-        )

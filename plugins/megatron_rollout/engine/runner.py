@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from megatron.core.inference.communication_utils import recv_from_prev_pipeline_rank_, send_to_next_pipeline_rank
@@ -24,7 +25,6 @@ from megatron_rollout.engine.backends import choose_forward
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.kv_cache import KVCache
-from megatron_rollout.engine.cache.state_writes import RingSize
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
 from megatron_rollout.engine.forward import output_logits
 from megatron_rollout.engine.free_memory import all_ranks_have_room, is_out_of_memory
@@ -95,7 +95,6 @@ class ModelRunner:
         self.constraints = Constraints(groups)
         self._dtype = model.config.params_dtype
         self.logits_dtype = torch.float32 if config.fp32_lm_head else self._dtype
-        # The spare block and state are the last ones, so that an index of -1 cannot reach those of a request.
         self._spare_block = size.blocks
         self._spare_state = config.max_requests + size.snapshots
         self._shards = groups.tp.size() if model.config.sequence_parallel else 1
@@ -104,18 +103,9 @@ class ModelRunner:
         self._sizes: dict[bool, list[int]] = {False: [], True: []}
         self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
         layers = [layer.layer_number - 1 for layer in model.decoder.layers]
-        self.cache = KVCache(
-            architecture,
-            [*layers, architecture.num_layers] if config.speculative_algorithm == "mtp" else layers,
-            blocks=size.blocks + 1,
-            block_size=config.block_size_tokens,
-            slots=self._spare_state + 1,
-            tp=groups.tp.size(),
-            dtype=self._dtype,
-            window_pages=size.window_pages and size.window_pages + 1,
-            fp8=config.kv_cache_dtype == "fp8_e4m3",
-            ring_size=RingSize.of(architecture.recurrent, config) if architecture.recurrent else None,
-        )
+        if config.speculative_algorithm == "mtp":
+            layers.append(architecture.num_layers)
+        self.cache = KVCache(architecture, layers, config, size, tp=groups.tp.size(), dtype=self._dtype)
         kind = choose_forward(config, architecture)
         self.forward = kind(model, architecture, self.cache, config, blocks=size.blocks, max_tokens=self._max_tokens)
         #: Each slot's newest token. The next step reads it here, so it need not wait for the host.
@@ -168,9 +158,25 @@ class ModelRunner:
             logger.warning(_CANNOT_SCORE)
 
     def _dummy(self, *, prefill: bool, tokens: int = 1) -> Batch:
-        block_size, slot = self.config.block_size_tokens, self.config.max_requests
-        return Batch.dummy(
-            self._spare_block, block_size, slot, prefill=prefill, tokens=tokens, state_slot=self._spare_state
+        """Return a batch of one fake request, which writes only to the spare KV block, request slot and state slot."""
+        block_size = self.config.block_size_tokens
+        blocks = math.ceil(tokens / block_size)
+        zero = np.zeros(1, np.int32)
+        return Batch(
+            decoding=int(not prefill),
+            sampling=1,
+            slots=zero + self.config.max_requests,
+            cached=zero,
+            counts=zero + tokens,
+            table=np.full((1, blocks), self._spare_block, np.int32),
+            shared=zero[: not prefill],
+            tokens=zero.repeat(tokens),
+            positions=zero.repeat(tokens),
+            places=zero.repeat(tokens) + self._spare_block * block_size,
+            states=np.array([[-1, self._spare_state, 0, 0]], np.int32),
+            ids=np.array([-1]),
+            block_counts=np.array([blocks]),
+            stored=np.zeros((1, 3), np.int32),
         )
 
     def _capture(self) -> None:

@@ -25,6 +25,7 @@ from megatron.core.inference.model_inference_wrappers.gpt.gpt_inference_wrapper 
 from megatron.core.inference.sampling_params import SamplingParams
 from megatron.core.inference.text_generation_controllers.text_generation_controller import TextGenerationController
 
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.context import PagedContext
 from megatron_rollout.engine.cache.prefix_cache import extend_hashes, salted
@@ -68,7 +69,7 @@ class Scheduler(DynamicInferenceEngine):
         model: The model of this rank.
         context: The record of KV blocks.
         on_preempt: Called with a sample that has just lost its blocks, before they can be overwritten.
-        max_hold_steps, max_hold_seconds: For how long a turn may be held. With 0 steps, none is.
+        config: It says for how long a turn may be held. With 0 steps, none is.
         costs: What the parts of a step cost, by which it is decided whether holding pays.
         counters: The engine's record, in which it counts prefills, preemptions and held turns.
 
@@ -86,8 +87,7 @@ class Scheduler(DynamicInferenceEngine):
         context: PagedContext,
         on_preempt: Callable[[Sample], None],
         *,
-        max_hold_steps: int,
-        max_hold_seconds: float,
+        config: EngineConfig,
         costs: StepCosts,
         counters: Counters,
     ) -> None:
@@ -104,8 +104,8 @@ class Scheduler(DynamicInferenceEngine):
         self._turns = Turns(context.block_size_tokens)
         capacity = context.kv_block_allocator.pool_size * context.block_size_tokens
         self._rule = HoldRule(self._turns, costs, cache_tokens=capacity, max_ends=context.max_ends)
-        self._max_hold_steps = max_hold_steps
-        self._max_hold_seconds = max_hold_seconds
+        self._max_hold_steps = config.max_hold_steps
+        self._max_hold_seconds = config.max_hold_seconds
         #: A heap of the first arrival and the id of each sample that has been held.
         self._held: list[tuple[tuple[int, float], int]] = []
         #: What stopped admission in this step: a sample that has lost its context while it waited, or the leases.

@@ -11,6 +11,7 @@ from benchmarks.shapes import SHAPES
 from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.engine.cache.cache_size import (
+    CacheSize,
     cache_size,
     default_max_requests,
     kv_bytes_per_sample,
@@ -185,9 +186,8 @@ def test_graph_sizes_pad_little_and_include_the_largest_batch(one_rank):
 def _restored_targets(rank, world, checkpoint):
     from megatron_rollout.engine.cache.kv_cache import KVCache
 
-    cache = KVCache(
-        read_architecture(checkpoint), [0], blocks=4, block_size=8, slots=1, tp=1, dtype=torch.float, fp8=True
-    )
+    config = EngineConfig(block_size_tokens=8, kv_cache_dtype="fp8_e4m3")
+    cache = KVCache(read_architecture(checkpoint), [0], config, CacheSize(3, 0), tp=1, dtype=torch.float)
     assert not cache.attention[0][0].is_contiguous()
     cache.release([1, 2])
     return [target.is_contiguous() for target, _, _ in cache._offloaded]

@@ -39,13 +39,18 @@ class CacheSize:
         return min(samples, self.window_pages // _pages_per_request(self.window, config)) if self.window else samples
 
 
-def _layer_bytes(a: Architecture, layer: int, tp: int, dtype: str) -> int:
-    """Return the bytes of KV cache per token in one attention layer of a TP rank. With MLA, every rank has the latent."""
-    attention = a.attention(layer)
-    heads, width = attention.num_kv_heads * attention.kv_copies // tp, 2 * attention.head_dim
+def token_shape(a: Architecture, layer: int, tp: int) -> tuple[int, int, int]:
+    """Return (parts, KV heads, width) of a token in a TP rank's cache. With MLA, every rank has the latent as one part."""
     if a.latent:
-        heads, width = 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
-    size = heads * (width * _ITEM_BYTES[dtype] + (_SCALE_BYTES if dtype == "fp8_e4m3" else 0))
+        return 1, 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
+    attention = a.attention(layer)
+    return 2, attention.num_kv_heads * attention.kv_copies // tp, attention.head_dim
+
+
+def _layer_bytes(a: Architecture, layer: int, tp: int, dtype: str) -> int:
+    """Return the bytes of KV cache per token in one attention layer of a TP rank."""
+    parts, heads, width = token_shape(a, layer, tp)
+    size = heads * (parts * width * _ITEM_BYTES[dtype] + (_SCALE_BYTES if dtype == "fp8_e4m3" else 0))
     if indexer := a.indexer_of(layer):
         size += indexer.head_dim * _ITEM_BYTES["bfloat16" if dtype == "fp8_e4m3" else dtype]
     return size

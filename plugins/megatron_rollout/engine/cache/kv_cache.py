@@ -9,6 +9,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.engine.cache.cache_size import CacheSize, token_shape
 from megatron_rollout.engine.cache.fp8 import FP8
 from megatron_rollout.engine.cache.memory import StaticMemory, free_pinned_memory
 from megatron_rollout.engine.cache.state_ring import StateRing
@@ -22,17 +24,8 @@ _ALIGNMENT = 1024
 class KVCache:
     """The cache of one rank. On a GPU it keeps its address when it is released, so CUDA graphs stay valid.
 
-    Args:
-        architecture: The model.
-        layers: The numbers of this rank's layers, from 0.
-        blocks: The number of KV blocks.
-        block_size: The tokens in a block.
-        slots: The number of recurrent states.
-        tp: The tensor-parallel size.
-        dtype: The type of the activations.
-        fp8: Whether keys and values are in FP8 instead of `dtype`.
-        window_pages: The number of blocks in the layers with a sliding window, or 0 if they have `blocks` too.
-        ring_size: The size of the recurrent layers' rings. Only a model with such layers needs it.
+    It holds the `layers` with these numbers, from 0. Beyond `size`, it has a spare block, window page and state slot for
+    padding and dummy steps. These are the last ones, so that an index of -1 cannot reach those of a request.
 
     Attributes:
         attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
@@ -48,39 +41,31 @@ class KVCache:
         self,
         architecture: Architecture,
         layers: Sequence[int],
+        config: EngineConfig,
+        size: CacheSize,
         *,
-        blocks: int,
-        block_size: int,
-        slots: int,
         tp: int,
         dtype: torch.dtype,
-        fp8: bool = False,
-        window_pages: int = 0,
-        ring_size: RingSize | None = None,
     ) -> None:
         a = architecture
+        blocks, block_size = size.blocks + 1, config.block_size_tokens
+        fp8 = config.kv_cache_dtype == "fp8_e4m3"
         recurrent = [layer for layer in layers if a.is_recurrent(layer)]
         attention = [layer for layer in layers if a.has_kv_cache(layer)]
-        self.window_pages = window_pages
-        windowed = {layer for layer in attention if window_pages and a.attention(layer).window}
+        self.window_pages = size.window_pages and size.window_pages + 1
+        windowed = {layer for layer in attention if self.window_pages and a.attention(layer).window}
         shapes: list[tuple[tuple[int, ...], torch.dtype]] = []
         for layer in attention:
-            layer_attention, count = a.attention(layer), window_pages if layer in windowed else blocks
-            parts, heads, width = (
-                2,
-                layer_attention.num_kv_heads * layer_attention.kv_copies // tp,
-                layer_attention.head_dim,
-            )
-            if a.latent:
-                parts, heads, width = 1, 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
+            count = self.window_pages if layer in windowed else blocks
+            parts, heads, width = token_shape(a, layer, tp)
             shapes.append(((parts, count, heads, block_size, width), FP8 if fp8 else dtype))
             if fp8:
                 shapes.append(((2, count, heads, block_size), torch.float32))
         if a.recurrent:
+            slots = config.max_requests + size.snapshots + 1
             shapes.append(((len(recurrent), slots, a.recurrent.window - 1, a.recurrent.channels // tp), dtype))
             shapes.append(((len(recurrent), slots, *a.recurrent.state_shape(tp)), torch.float32))
-            assert ring_size is not None
-            shapes += StateRing.shapes(a.recurrent, ring_size, tp, dtype) * len(recurrent)
+            shapes += StateRing.shapes(a.recurrent, RingSize.of(a.recurrent, config), tp, dtype) * len(recurrent)
         indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
         shapes += [
             ((blocks, block_size, layer_indexer.head_dim), torch.bfloat16 if fp8 else dtype)
