@@ -87,10 +87,7 @@ def base_url(host: str, port: int, path: str = "") -> str:
 def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.socket:
     """Bind a TCP socket exclusively, without listening.
 
-    Args:
-        host: The address.
-        port: The port, or 0 for any free one.
-        reserved: Allow a port that a `HeldPort` holds.
+    A `port` of 0 is any free one. With `reserved`, it may be a port that a `HeldPort` holds.
 
     Raises:
         OSError: The address cannot be bound.

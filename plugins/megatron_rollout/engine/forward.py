@@ -64,9 +64,6 @@ class Forward:
 
     Args:
         model: This rank's part of the model.
-        architecture: Its description.
-        cache: Its KV cache.
-        config: The engine's settings.
         blocks: The number of usable KV blocks. The block after them takes the padding tokens.
         max_tokens: The most tokens in a step, including padding.
 

@@ -58,10 +58,8 @@ class ImageTokens:
     """The image tokens of one forward pass.
 
     Args:
-        encoder: The source of the features.
         model: This rank's part of the language model.
         positions: [3, tokens], for all tokens of the pass.
-        spans: Where the images are.
     """
 
     def __init__(self, encoder: VisionEncoder, model: Any, positions: np.ndarray, spans: list[Span]) -> None:

@@ -102,10 +102,8 @@ def deliver(
     This fast path handles a request at a time, so that accepted draft tokens cost the host little.
 
     Args:
-        step: A step that has finished.
-        tokens: Its tokens, also those after rejected drafts.
-        logprobs: Their logprobs.
-        finite: Whether all of those are finite.
+        tokens, logprobs: The step's draws, also those after rejected drafts.
+        finite: Whether all those logprobs are finite.
         speculates: Whether the engine has speculative decoding, and so counts its steps.
 
     Returns:

@@ -43,9 +43,7 @@ class ScoredChunk:
 
     Args:
         ids: The prompt.
-        scoring: What to compute.
         positions: The positions for which there are logits. Those that `scoring` does not ask for are left out.
-        temperature: The divisor of the logits.
         vocab_size: The vocabulary without padding.
 
     Attributes:

@@ -35,7 +35,6 @@ class Sample:
             with the stop ids.
         packed_top_count: How many packed top logprobs this rank keeps for each token.
         top_bytes: The host memory of one token's top logprobs.
-        stop_search: The search for its stop strings, if it has any.
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
         partial_scores: The scores of the chunks of its prefill so far.
@@ -52,7 +51,6 @@ class Sample:
         only_prefills: Whether it ends with its prefill, without a token.
         stale: Whether its KV blocks predate a weight update.
         blocks: The KV blocks that it had when it last left the batch.
-        error: Why it failed.
         grammar_error: Why its grammar allows no further token. Only the cell's leader knows this.
         routing: The routed experts of its first tokens, saved when it lost their blocks.
         selections: The same for the keys that sparse attention selected.

@@ -66,8 +66,6 @@ class Scheduler(DynamicInferenceEngine):
     """Decides which requests each step prefills and decodes.
 
     Args:
-        model: The model of this rank.
-        context: The record of KV blocks.
         on_preempt: Called with a sample that has just lost its blocks, before they can be overwritten.
         config: It says for how long a turn may be held. With 0 steps, none is.
         costs: What the parts of a step cost, by which it is decided whether holding pays.

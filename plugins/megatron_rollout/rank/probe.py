@@ -54,7 +54,6 @@ class Probe:
     It runs on the leader, and sees every output of the engine.
 
     Args:
-        prompts: The `fixed_prompts`.
         groups: The number of attention DP groups.
         submit: Queues requests on all ranks.
     """

@@ -47,7 +47,6 @@ class RolloutRank(SGLangUpdates, WeightCheck, PeerCopy):
     """The model and engine of one rank. The cell's process groups must already exist.
 
     Args:
-        spec: The checkpoint, layout and engine settings.
         model: A colocated trainer's model to share, instead of building one.
         pg_collection: The model's process groups. The default is megatron-core's global ones.
         cell_group: A group of the cell's ranks that supports CPU tensors. The default is the world.

@@ -78,7 +78,6 @@ class StepLoop(threading.Thread):
     Args:
         rank: Its `do_*` methods are the commands. A command that returns a future completes in the background.
         store: The cell's store, through which followers report errors.
-        name: Identifies the thread in logs.
         probes: Whether the cell fails if even probe prompts give non-finite logits. See `rank.probe`.
     """
 

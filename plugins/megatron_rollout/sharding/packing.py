@@ -132,7 +132,6 @@ def schedule_micro_batches(
 
     Args:
         packed: The sample indices of each micro-batch.
-        costs: The cost of each sample.
 
     Returns:
         Sample indices, nested as [rank][micro-batch][sample].
@@ -234,8 +233,7 @@ class PackedBatch:
         """Lay out per-token response data like the pack, as [1, T, ...], each value at the position predicting its token.
 
         Args:
-            columns: One tensor [R, ...] per row of the source batch.
-            fill: The value at all other positions.
+            columns: One tensor [R, ...] per row of the source batch. All other positions get `fill`.
 
         Raises:
             ValueError: A sequence has no prompt token to predict its first response token.
@@ -275,7 +273,6 @@ def pack_sequences(
     """Build one `PackedBatch` per bin.
 
     Args:
-        tokens: The token ids of each sequence.
         bins: Lists of indices into `tokens`. An empty bin yields a minimal pack of padding, so that a rank without
             samples can still run forward and backward.
         multiple_of: Pad each sequence to a multiple of this length.

@@ -242,7 +242,6 @@ def seqlen_balanced_partitions(costs: Sequence[float] | Any, k: int, *, sizes: s
 
     Args:
         costs: One finite, non-negative cost per sample.
-        k: Number of partitions.
         sizes: "free", or "equal" to make the sample counts differ by at most one.
 
     Returns:

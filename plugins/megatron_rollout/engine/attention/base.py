@@ -64,7 +64,6 @@ class Attention(ABC):
     other than "torch", `__call__` runs inside CUDA graphs, so it must read the step from `context.inputs`.
 
     Args:
-        context: What the layers share.
         layer: The megatron-core decoder layer.
         rope: That layer's tables.
     """

@@ -38,8 +38,6 @@ def plan_decode(
         lengths: [requests], an upper bound on the keys that each request attends to.
         table: [requests or more, blocks], the block table.
         shared: [requests], the number of leading blocks that other requests may have too.
-        block_size: The tokens in a block.
-        workers: The number of parallel workers.
         queries: The most tokens that can read a segment together.
         width: The consecutive tokens of each request, which is more than one when draft tokens are verified.
         first_keys: [requests], with a sliding window, a lower bound on the first key that each request sees. Requests
@@ -159,7 +157,6 @@ def plan_prefill(
         first: The number of decoding requests before them.
         first_token: The number of decode tokens before them.
         width: The width of the block table.
-        queries: The most tokens in an item.
 
     Returns:
         `prefill_items` [items, 4]: table offset, first token, its position, number of tokens. `prefill_count` [1].

@@ -33,9 +33,7 @@ class Placement:
     Only the full blocks of a whole prompt count, so a common system prompt does not draw all requests to one group.
 
     Args:
-        groups: The number of groups.
         max_requests, blocks: What each group holds at once.
-        block_size: The tokens in a KV block.
         affinity: Whether prefixes are cached.
 
     Attributes:

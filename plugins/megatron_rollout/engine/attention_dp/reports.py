@@ -28,7 +28,6 @@ class Report:
         occupancy: The running requests, and the tokens in their KV blocks.
         lockstep: The group's `Engine.lockstep_state`.
         result_bytes: The size of the result that it sends to the leader.
-        counters: The group's own counts.
         drafts: What the groups need to agree on the next draft length, after a step of an engine with drafts.
     """
 

@@ -45,11 +45,9 @@ class WindowTable:
     map.
 
     Args:
-        table: The block table.
         places: The KV cache slots of the step's tokens.
         blocks: The number of KV blocks, including the spare one.
         pages: The same for the pages.
-        block_size: The tokens in a block.
 
     Attributes:
         inputs: `table` and `places`, with pages in place of blocks.

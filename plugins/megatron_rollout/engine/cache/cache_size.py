@@ -21,7 +21,6 @@ class CacheSize:
     """The capacity of one rank's cache. All ranks of a cell agree on it.
 
     Attributes:
-        blocks: The KV blocks.
         snapshots: The slots for recurrent states beyond one for each of `max_requests`. All slots form one pool, so the
             prefix cache keeps so many snapshots when the batch is full, and more otherwise.
         window_pages: The pages of the windowed layers, or 0 if those layers have a part of every KV block.

@@ -102,7 +102,6 @@ class WeightMemory:
     """Offload a model's weights to CPU memory and back. Views of them stay valid, but are unreadable while offloaded.
 
     Args:
-        model: The model whose parameters are managed.
         captured: Move the weights to `StaticMemory` for CUDA graphs. Do this before building the engine.
         loaded: Whether the parameters have values yet. If not, moving them needs no host memory.
         kept: Parameters that are offloaded even when the others are discarded.

@@ -124,8 +124,6 @@ class Penalties:
         """Apply the penalties to the logits [rows, vocabulary] in place. They must be float32 for rows in `counted`.
 
         Args:
-            rows: From `select`.
-            logits: Of those rows.
             drawn: [rows], the length of each response.
             drafts: Tokens [rows, several], and whether each counts as generated too.
         """

@@ -54,9 +54,7 @@ class Filters:
     """`logit_bias`, `min_p` and token masks of some rows. Both methods change the logits [rows, vocabulary] in place.
 
     Args:
-        requests: The parameters of each row.
         mask_rows: Each row's index among the constrained rows of the batch, or nothing if these rows are not constrained.
-        device: Where the logits are.
     """
 
     def __init__(self, requests: Sequence[SamplingParams], mask_rows: Sequence[int], device: torch.device) -> None:
@@ -95,11 +93,9 @@ class Piece:
     """Rows of a batch that are sampled together.
 
     Attributes:
-        needs: Those of its rows.
-        numbers: Their indices in the batch.
+        numbers: The indices of its rows in the batch.
         rows, slots: The indices and their slots, on the device.
         whole: Whether it is the whole batch, and can be sampled without a copy.
-        filters, penalties: Those of its rows, if they have any.
     """
 
     needs: Needs
@@ -130,7 +126,6 @@ def divide(
         batch, slots: Each row's slot, on the host and on the device.
         requests, needs: Those of each row, without its penalties.
         penalties: They must have entered this batch.
-        vocab_size: The columns of a row.
         distributions: Whether a row returns its nucleus distribution, which leaves no room for a copy of all logits.
     """
     groups: dict[Needs, list[int]] = defaultdict(list)

@@ -115,7 +115,6 @@ class RequestSampler:
 
     Args:
         vocab_size: The true size. Logits beyond it are padding and are never drawn.
-        device: Where the logits are.
         raw_logprobs: Report logprobs at temperature 1.
         invariant: Compute logprobs with the batch-invariant kernel that training uses too.
         gumbel: Take the largest logit after adding Gumbel noise, instead of inverting the CDF.

@@ -26,7 +26,6 @@ class Verified:
     """A step's results after its draft tokens are verified, for a drafter to learn from. Tensors are on the device.
 
     Attributes:
-        batch: The step.
         samples: The requests that got tokens.
         slots: [samples], their slots.
         hidden: [padded tokens, 1, hidden], the decoder's output after its final norm.

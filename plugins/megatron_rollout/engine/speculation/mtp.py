@@ -28,7 +28,6 @@ class MTPDrafter:
     Args:
         head: This rank's shard of the head.
         target: The decoder's forward pass, whose KV cache has one more layer for the head.
-        sampler: The requests' temperatures and generators.
         blocks: The number of usable KV blocks.
     """
 

@@ -57,7 +57,6 @@ class NgramDrafter:
     """Proposes n-gram draft tokens from a `SuffixTable`. On a GPU, learning takes two kernels per step, and drafting one.
 
     Args:
-        config: The engine's settings.
         sampler: If it uses Gumbel noise, drafts come from the policy's likeliest tokens and that same noise. Otherwise
             they come from the tokens that were sampled.
 

@@ -114,9 +114,7 @@ class TimedDraftLength:
     """Chooses the draft length that maximizes the expected tokens per second. It is the same for all requests of a step.
 
     Args:
-        config: The engine's settings.
-        agree: Turns each rank's time into the one that all ranks use. It is collective, and runs only during sweeps.
-        clock: Returns seconds.
+        agree: Turns each rank's time in seconds into the one that all ranks use. It is collective, and runs only during sweeps.
     """
 
     def __init__(
