@@ -59,7 +59,7 @@ def test_gumbel_drafts_foresee_the_kernels_noise_and_change_no_sample(make_rank,
         runs.append({name: (out.output_ids, out.logprobs) for name, out in finish(engine).items()})
         engine.drop_prefix_cache()
     assert all(run == runs[0] for run in runs)
-    assert drafting.draft_counts.accepted if adaptive else drafting.draft_counts.tokens_per_step > 1.5
+    assert drafting.counters.drafts.accepted if adaptive else drafting.counters.drafts.tokens_per_step > 1.5
 
 
 def test_the_kernels_for_drafts_can_be_turned_off(make_rank, monkeypatch):

@@ -15,7 +15,7 @@ LOGPROB_TOLERANCE = 1e-4
 
 
 def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
-    from megatron_ranks import build_rank, drain
+    from megatron_ranks import build_rank, drain, use_tokenizer
     from tiny_models import load_reference, logprobs, random_prompts
 
     from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -89,11 +89,11 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     )
 
     # This stop string is longer than the engine's default lookback.
-    engine.tokenizer = SimpleNamespace(decode=lambda ids, **_: " ".join(map(str, ids)))
+    use_tokenizer(engine, SimpleNamespace(decode=lambda ids, **_: " ".join(map(str, ids))))
     long = run(request(3, max_new_tokens=60))["s3"].output_ids
     stopped = run(request(3, max_new_tokens=60, stop=(" ".join(map(str, long[2:46])),)))["s3"]
     result["long stop string"] = (stopped.output_ids == long[:46], stopped.finish_reason)
-    engine.tokenizer = None
+    use_tokenizer(engine, None)
 
     # With asynchronous scheduling, a running request's next token comes from a forward with the old weights.
     engine = build_rank(checkpoint, async_scheduling=True).engine

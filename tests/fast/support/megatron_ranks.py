@@ -66,8 +66,20 @@ def build_rank(
         releasable_weights=releasable_weights,
     )
     rank = RolloutRank(spec)
-    rank.engine.tokenizer = tokenizer
+    use_tokenizer(rank.engine, tokenizer)
     return rank
+
+
+def use_tokenizer(engine: Any, tokenizer: Any) -> None:
+    """Replace the tokenizer of an engine, since the tiny checkpoints have none."""
+    from megatron_rollout.engine.grammar.compiler import Grammars
+    from megatron_rollout.engine.token_bytes import TokenBytes
+
+    engine.tokenizer = tokenizer
+    engine._token_bytes = TokenBytes(tokenizer)
+    engine.grammars = Grammars(tokenizer, engine.architecture.vocab_size, engine.architecture.eos_token_ids)
+    if engine.built:
+        engine.runner.constraints.grammars = engine.grammars
 
 
 def start_loop(rank: Any) -> Any:
