@@ -114,7 +114,8 @@ class TimedDraftLength:
     """Chooses the draft length that maximizes the expected tokens per second. It is the same for all requests of a step.
 
     Args:
-        agree: Turns each rank's seconds into the one that all ranks use. It is collective, and runs only during sweeps.
+        agree: Turns each rank's time into the one that all ranks use. It is collective, and runs only during sweeps.
+        clock: Returns seconds.
     """
 
     def __init__(
