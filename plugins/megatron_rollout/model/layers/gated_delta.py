@@ -13,11 +13,9 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear, copy_to_tensor_model_parallel_region
-from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-from megatron_rollout.model.layers.attention import padded_lengths
 from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, StateUpdate, sharded_parameter
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig
 from megatron_rollout.runtime.device import device
@@ -27,14 +25,11 @@ _CHUNK = 64
 
 
 class GatedDelta(RecurrentLayer):
-    """A Gated DeltaNet layer with megatron-core's attention interface: [S, B, H] to ([S, B, H], None)."""
+    """A Gated DeltaNet layer."""
 
-    def __init__(
-        self, *, delta: GatedDeltaNetConfig, config: Any, layer_number: int, pg_collection: Any, **_: Any
-    ) -> None:
+    def __init__(self, *, delta: GatedDeltaNetConfig, config: Any, pg_collection: Any, **_: Any) -> None:
         super().__init__(config=config)
         self.delta, self.tp = delta, pg_collection.tp
-        self.number = layer_number - get_transformer_layer_offset(config, pp_rank=pg_collection.pp.rank())
         heads, values = delta.key_heads // self.tp.size(), delta.value_heads // self.tp.size()
         linear = dict(config=config, init_method=config.init_method, bias=False, tp_group=self.tp)
         self.in_proj = ColumnParallelLinear(config.hidden_size, delta.width, **linear)
@@ -45,16 +40,6 @@ class GatedDelta(RecurrentLayer):
         self.out_proj = RowParallelLinear(
             delta.value_heads * delta.value, config.hidden_size, input_is_parallel=True, skip_bias_add=True, **linear
         )
-
-    def forward(
-        self, hidden_states: Tensor, *, packed_seq_params: Any = None, **_: Any
-    ) -> tuple[Tensor, Tensor | None]:
-        projected = self.in_proj(hidden_states)[0]
-        s, b = projected.shape[:2]
-        tokens = projected.transpose(0, 1).flatten(0, 1)  # Concatenate the sequences.
-        packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
-        out, _ = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
-        return self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
 
     # -- generation ---------------------------------------------------------------------------------------------
 
@@ -83,12 +68,7 @@ class GatedDelta(RecurrentLayer):
 
     # -- whole sequences ----------------------------------------------------------------------------------------
 
-    def _sequences(self, tokens: Tensor, lens: list[int]) -> tuple[Tensor, Tensor]:
-        """Run packed sequences [T, width] from an empty state.
-
-        Returns:
-            The output [T, value heads * value] and the final states [n, value heads, key, value].
-        """
+    def _sequences(self, tokens: Tensor, lens: list[int]) -> Tensor:
         mixed, rest = self._split(tokens)
         back = self.delta.window - 1
         position = _places(tuple(lens), tokens.device)
@@ -101,8 +81,8 @@ class GatedDelta(RecurrentLayer):
         # The chunks take several GB per layer, so backward recomputes them. Saving the unused RNG state would sync the
         # GPU.
         heads = self._heads(F.silu(convolved), rest)
-        out, states = checkpoint(delta_rule, *heads, lens, use_reentrant=False, preserve_rng_state=False)
-        return self._output(out, rest), states
+        out, _ = checkpoint(delta_rule, *heads, lens, use_reentrant=False, preserve_rng_state=False)
+        return self._output(out, rest)
 
     def _split(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Split the projection into the convolution input [T, channels] and the gates [T, key heads, ...]."""

@@ -14,7 +14,6 @@ import torch.nn.functional as F
 from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 from torch import Tensor
 
-from megatron_rollout.model.layers.attention import padded_lengths
 from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, StateUpdate, sharded_parameter
 from megatron_rollout.model.recurrent_config import Mamba2Config
 
@@ -23,7 +22,7 @@ _CHUNK = 64
 
 
 class Mamba2(RecurrentLayer):
-    """A Mamba-2 layer with megatron-core's attention interface: [S, B, H] to ([S, B, H], None)."""
+    """A Mamba-2 layer."""
 
     def __init__(self, *, mamba: Mamba2Config, config: Any, pg_collection: Any, **_: Any) -> None:
         super().__init__(config=config)
@@ -40,16 +39,6 @@ class Mamba2(RecurrentLayer):
         self.out_proj = RowParallelLinear(
             mamba.heads * mamba.head_dim, config.hidden_size, input_is_parallel=True, skip_bias_add=True, **linear
         )
-
-    def forward(
-        self, hidden_states: Tensor, *, packed_seq_params: Any = None, **_: Any
-    ) -> tuple[Tensor, Tensor | None]:
-        projected = self.in_proj(hidden_states)[0]
-        s, b = projected.shape[:2]
-        packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
-        sequences = projected.transpose(0, 1).flatten(0, 1).split(padded_lengths(packed_seq_params) if packed else s)
-        out = torch.cat([self.extend(tokens, None)[0] for tokens in sequences])
-        return self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
 
     def step(self, tokens: Tensor, carried: Carried) -> tuple[Tensor, Carried, StateUpdate]:
         gate, mixed, step = self._split(tokens)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear, set_tensor_model_parallel_attributes
 from megatron.core.transformer.module import MegatronModule
 from torch import Tensor
 
+from megatron_rollout.model.layers.attention import padded_lengths
 from megatron_rollout.runtime.device import device
 
 #: What a sequence carries along: the convolution's last inputs [window - 1, channels], and the float32 states [heads,
@@ -39,6 +40,21 @@ class RecurrentLayer(MegatronModule, ABC):
 
     in_proj: ColumnParallelLinear
     out_proj: RowParallelLinear
+
+    def forward(
+        self, hidden_states: Tensor, *, packed_seq_params: Any = None, **_: Any
+    ) -> tuple[Tensor, Tensor | None]:
+        """Map [S, B, H] to ([S, B, H], None), as megatron-core's attention does."""
+        projected = self.in_proj(hidden_states)[0]
+        s, b = projected.shape[:2]
+        tokens = projected.transpose(0, 1).flatten(0, 1)  # Concatenate the sequences.
+        packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
+        out = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
+        return self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
+
+    def _sequences(self, tokens: Tensor, lens: list[int]) -> Tensor:
+        """Run packed sequences, each from an empty state. A subclass may run all of them at once."""
+        return torch.cat([self.extend(sequence, None)[0] for sequence in tokens.split(lens)])
 
     @abstractmethod
     def step(self, tokens: Tensor, carried: Carried) -> tuple[Tensor, Carried, StateUpdate]:
