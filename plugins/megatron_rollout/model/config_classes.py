@@ -49,9 +49,8 @@ def resolve(config_type: str, stated: Config) -> dict[str, Any]:
 def _arguments(config_type: str, stated: Config) -> dict[str, Any]:
     """Return the arguments for transformers' config class, without the keys that this module reads itself."""
     withheld = ("model_type", *{"olmo3": _ROPE_KEYS, NEMOTRON: (*OWN_KEYS, *_ROPE_KEYS)}.get(config_type, ()))
-    arguments = {key: deepcopy(value) for key, value in stated.items() if key not in withheld} | {
-        "per_layer_config": None
-    }
+    arguments = {key: deepcopy(value) for key, value in stated.items() if key not in withheld}
+    arguments["per_layer_config"] = None
     if set(arguments.get("layer_types") or [FULL]) <= INDEXED:  # Each release accepts only one of these names.
         del arguments["layer_types"]
     rope = stated.get("rope_scaling") or stated.get("rope_parameters") or {}

@@ -224,8 +224,7 @@ def expand_mxfp4(blocks: torch.Tensor, exponents: torch.Tensor) -> torch.Tensor:
     values = torch.tensor([*_E2M1, *(-value for value in _E2M1)], dtype=torch.bfloat16, device=blocks.device)
     pairs = torch.cartesian_prod(values, values).flip(1)  # The two values of each byte.
     out = values.new_empty(*blocks.shape[:-1], 32)
-    for expert, expert_blocks, exponent in zip(
-        out, blocks, exponents, strict=True
-    ):  # This bounds the memory of the indices.
+    # One expert at a time bounds the memory of the indices.
+    for expert, expert_blocks, exponent in zip(out, blocks, exponents, strict=True):
         expert.copy_(pairs[expert_blocks.int()].flatten(-2) * exponent.view(torch.float8_e8m0fnu).bfloat16()[..., None])
     return out.flatten(-2).mT

@@ -33,15 +33,13 @@ from megatron_rollout.runtime.directories import STAGING, publish, stage
 ReadSlice = Callable[[str, int, int, int], torch.Tensor | Fp8Matrix]
 
 
-def layer_shapes(a: Architecture, number: int) -> dict[str, Shape]:
-    """Return the shape of every tensor of one decoder layer."""
-    return {name: shape for mapping in layer_mappings(a, number).values() for name, shape in mapping.tensors.items()}
+def _shapes(*tables: dict[str, Mapping]) -> dict[str, Shape]:
+    return {name: shape for table in tables for mapping in table.values() for name, shape in mapping.tensors.items()}
 
 
 def hf_shapes(a: Architecture) -> dict[str, Shape]:
     """Return the shape of every tensor in a policy's checkpoint."""
-    tables = [outer_mappings(a, False), *(layer_mappings(a, number) for number in range(a.num_layers))]
-    return {name: shape for table in tables for mapping in table.values() for name, shape in mapping.tensors.items()}
+    return _shapes(outer_mappings(a, False), *(layer_mappings(a, number) for number in range(a.num_layers)))
 
 
 @dataclass(frozen=True)
@@ -106,14 +104,7 @@ class WeightMap:
         return cls(architecture, groups.tp.size(), groups.tp.rank(), offset, value_head, group=group)
 
     def mapping(self, name: str) -> Mapping:
-        """Return how a megatron-core parameter maps to Hugging Face tensors.
-
-        Args:
-            name: The name in `named_parameters` of the unwrapped model.
-
-        Raises:
-            KeyError: No Hugging Face tensor corresponds to `name`.
-        """
+        """Return the Hugging Face tensors of the unwrapped model's parameter `name`. Raises KeyError if there are none."""
         table = outer_mappings(self.architecture, self.value_head)
         rest = name
         if name.startswith("decoder.layers."):
@@ -199,8 +190,7 @@ class MTPWeightMap(WeightMap):
 
     def shapes(self) -> dict[str, Shape]:
         """Return the shape of each Hugging Face tensor of the head."""
-        around = {name: shape for part in self._around_layer().values() for name, shape in part.tensors.items()}
-        return around | layer_shapes(self.architecture, self.layer_offset)
+        return _shapes(self._around_layer(), layer_mappings(self.architecture, self.layer_offset))
 
 
 class ModelPart(Protocol):

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from megatron_rollout.distributed.parallel import serve_store, together
-from megatron_rollout.refit.transports import RefitMember
+from megatron_rollout.refit.transports import RefitMember, leaving_on_error
 
 
 class PeerCopy:
@@ -70,11 +70,8 @@ class PeerCopy:
         group = {key: plan[key] for key in ("name", "host", "port", "timeout_s", "stages", "source_ranks")}
         group |= {"rank": rank, "world_size": plan["source_ranks"] + plan["receivers"], "address": address}
         member = RefitMember()
-        try:
+        with leaving_on_error(member.leave):
             with together(self.cell_group):
                 member.join(group, transport="broadcast", **part)
             yield member
-        except Exception as error:
-            member.leave(f"{type(error).__name__}: {error}")
-            raise
         member.leave()

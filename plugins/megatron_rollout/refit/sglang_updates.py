@@ -303,7 +303,9 @@ class SGLangUpdates:
         """Receive, validate and write one bucket, and complete the update if it was the last."""
         version = None if weight_version is None else str(weight_version)
         with self._received(receive) as tensors:
-            tensors = self.loader.as_expected(self._dequantize(self._without_matrices(tensors)))
+            if self.updates.missing is not None:  # Only an open update has an end call, which loads the adapter.
+                tensors = self._streamed.take_from(tensors)
+            tensors = self.loader.as_expected(self._dequantize(tensors))
             self.loader.check([(name, tensor.shape) for name, tensor in tensors])
             self.vision.check_weights((name, tensor.shape) for name, tensor in tensors)
             follows = self.updates.awaits(self.weight_map.architecture.family.embedding_weight, version)
@@ -364,12 +366,6 @@ class SGLangUpdates:
         """
         adapter_scale(config_dict)
         self._streamed = StreamedAdapter(lora_name, config_dict)
-
-    def _without_matrices(self, tensors: list[Named]) -> list[Named]:
-        """Return an update's tensors without the registered LoRA adapter's matrices, which are kept until its end."""
-        if self.updates.missing is None:  # No update is open, so no end call will follow.
-            return tensors
-        return self._streamed.take_from(tensors)
 
     def do_unload_lora_adapter(self, lora_name: str) -> None:
         """Unload the adapter. An unknown name is ignored, because this cell may be a replacement."""

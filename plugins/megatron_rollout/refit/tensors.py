@@ -28,7 +28,6 @@ from megatron_rollout.model.quantization import (
 )
 from megatron_rollout.model.weights import (
     ModelPart,
-    ReadSlice,
     Slice,
     WeightMap,
     check_tied_head,
@@ -232,17 +231,13 @@ class HFLoader:
         """Return this rank's slices of these Hugging Face tensors. A fused tensor has one slice per projection."""
         return (piece for name in names for piece in self._slices.get(name, ()))
 
-    def load(self, names: Iterable[str], read: ReadSlice) -> None:
-        """Overwrite this rank's slices of these tensors, converted to the model's dtype. Names must have been checked."""
-        for piece in self.own(names):
-            piece.read(read)
-
     def load_files(self, names: Iterable[str], read: HFReader) -> None:
         """Overwrite this rank's slices from a checkpoint."""
         for piece in self.own(names):
             piece.read(functools.partial(read.keeping_fp8, device=piece.view.device))
 
     def load_tensors(self, tensors: Iterable[tuple[str, torch.Tensor | Fp8Matrix]]) -> None:
-        """Overwrite this rank's slices from whole tensors."""
+        """Overwrite this rank's slices from whole tensors, converted to the model's dtype. Call `check` first."""
         whole = dict(tensors)
-        self.load(whole, lambda name, dim, start, stop: whole[name].narrow(dim, start, stop - start))
+        for piece in self.own(whole):
+            piece.read(lambda name, dim, start, stop: whole[name].narrow(dim, start, stop - start))

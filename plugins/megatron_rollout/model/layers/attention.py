@@ -62,8 +62,7 @@ def varlen_attention(
 
         bounds = [_bounds(tuple(lens), q.device) for lens in (q_lens, k_lens)]
         before = -1 if window is None else window - 1
-        out = varlen_attn(q, k, v, *bounds, max(q_lens), max(k_lens), scale=scale, window_size=(before, 0))
-        return out[0] if isinstance(out, tuple) else out
+        return varlen_attn(q, k, v, *bounds, max(q_lens), max(k_lens), scale=scale, window_size=(before, 0))
     if plain and not flash and window is None:
         return _varlen_padded(q, k, v, q_lens, k_lens, scale)
     scale = q.shape[-1] ** -0.5 if scale is None else scale

@@ -161,4 +161,4 @@ class VisionEncoder:
 
     def load_files(self, read: HFReader) -> None:
         """Overwrite the encoder's weights with those that the checkpoint has."""
-        self.load_tensors((name, read(name, 0, 0, read.shape(name)[0])) for name in self.shapes if name in read)
+        self.load_tensors((name, read.whole(name)) for name in self.shapes if name in read)
