@@ -261,7 +261,7 @@ def _shaped_rewards(args: argparse.Namespace, samples: Sequence[Sample]) -> list
     std = args.advantage_estimator == "grpo" and not args.disable_grpo_std_normalization
     # A removed or failed sample gets its own group, so that it does not shift the baseline of its prompt.
     groups = [object() if s.remove_sample or s.status == Sample.Status.FAILED else s.group_index for s in samples]
-    return grpo_rewards(raw, [s.index for s in samples], groups, std_normalization=std).tolist()
+    return grpo_rewards(raw, groups, std_normalization=std).tolist()
 
 
 def rollout_metrics(data: Batch) -> dict[str, float]:

@@ -63,7 +63,7 @@ def batch_of(num_samples: int) -> dict[str, Any]:
     if num_samples > 3:
         masks[3] = torch.zeros(responses[3], dtype=torch.float64)
     rewards = [float(rollout % 2) for rollout in rollouts]
-    relative = grpo_rewards(rewards, rollouts, [0] * num_samples)
+    relative = grpo_rewards(rewards, [0] * num_samples)
     return {
         "tokens": [draw(VOCABULARY, length) for length in lengths],
         "response_lengths": responses,

@@ -44,21 +44,10 @@ def plain_gae(rewards, values, mask, gamma, lambd):
 # --- groups ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_rollout_of_several_segments_counts_once():
-    rewards, rollouts = [1.0, 0.0, 0.0, 0.0], ["A", "B", "B", "B"]
-    got = grpo_rewards(rewards, rollouts, [0] * 4, std_normalization=False)
-    assert got.tolist() == [0.5, -0.5, -0.5, -0.5]  # The mean over the two rollouts is 0.5, not 0.25.
-    normalised = grpo_rewards(rewards, rollouts, [0] * 4)
-    torch.testing.assert_close(normalised, torch.tensor([0.5, -0.5, -0.5, -0.5]).double() / (math.sqrt(0.5) + 1e-6))
-    # Segments keep their own rewards. B counts once with its mean of 0.5, so the group's mean is 0.75.
-    own = grpo_rewards([1.0, 0.0, 0.5, 1.0], rollouts, [0] * 4, std_normalization=False)
-    assert own.tolist() == [0.25, -0.75, -0.25, 0.25]
-
-
 @pytest.mark.parametrize("std_normalization", [True, False])
 @pytest.mark.parametrize("rewards", [[0.1], [0.1, 0.1, 0.1], [0.3] * 7, [1e9] * 3])
 def test_group_without_signal_gives_exact_zeros(rewards, std_normalization):
-    got = grpo_rewards(rewards, range(len(rewards)), [0] * len(rewards), std_normalization=std_normalization)
+    got = grpo_rewards(rewards, [0] * len(rewards), std_normalization=std_normalization)
     assert got.tolist() == [0.0] * len(rewards)
 
 
@@ -67,7 +56,7 @@ def test_group_without_signal_gives_exact_zeros(rewards, std_normalization):
 def test_groups_equal_the_formula_and_do_not_depend_on_order(group_rewards, std_normalization, seed):
     rewards = [r for group in group_rewards for r in group]
     groups = [i for i, group in enumerate(group_rewards) for _ in group]
-    got = grpo_rewards(rewards, range(len(rewards)), groups, std_normalization=std_normalization)
+    got = grpo_rewards(rewards, groups, std_normalization=std_normalization)
     expected = []
     for group in group_rewards:
         mean = math.fsum(group) / len(group)
@@ -76,7 +65,7 @@ def test_groups_equal_the_formula_and_do_not_depend_on_order(group_rewards, std_
     torch.testing.assert_close(got, torch.tensor(expected, dtype=torch.float64), rtol=1e-6, atol=1e-8)
     order = torch.randperm(len(rewards), generator=torch.Generator().manual_seed(seed)).tolist()
     shuffled = grpo_rewards(
-        [rewards[i] for i in order], order, [groups[i] for i in order], std_normalization=std_normalization
+        [rewards[i] for i in order], [groups[i] for i in order], std_normalization=std_normalization
     )
     torch.testing.assert_close(shuffled, got[order], rtol=1e-9, atol=1e-9)
 

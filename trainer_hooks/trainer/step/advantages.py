@@ -1,8 +1,7 @@
 """Advantage estimators (GRPO, REINFORCE++, GAE) and whitening. They run on the driver's CPU, once per rollout.
 
-Lists have one entry per sample, and per-token tensors have the response length R. Several samples may be segments of
-one rollout, which counts once in its group. Tokens with loss mask 0, such as tool output, are skipped without
-discounting.
+Lists have one entry per sample, and per-token tensors have the response length R. Tokens with loss mask 0, such as
+tool output, are skipped without discounting.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ from __future__ import annotations
 import argparse
 import math
 from collections.abc import Hashable, Mapping, Sequence
-from statistics import mean
 from typing import Any
 
 import torch
@@ -26,38 +24,27 @@ GROUP_ESTIMATORS = ("grpo", "reinforce_plus_plus_baseline")
 # -- group-relative rewards --------------------------------------------------------------------------------------------
 
 
-def grpo_rewards(
-    rewards: Sequence[float],
-    rollout_ids: Sequence[Hashable],
-    groups: Sequence[Hashable],
-    *,
-    std_normalization: bool = True,
-    eps: float = 1e-6,
-) -> Tensor:
-    """Compute group-relative rewards, (reward - mean) / (std + eps), as in DeepSeekMath (Shao et al. 2024).
+def grpo_rewards(rewards: Sequence[float], groups: Sequence[Hashable], *, std_normalization: bool = True) -> Tensor:
+    """Compute group-relative rewards, (reward - mean) / (std + 1e-6), as in DeepSeekMath (Shao et al. 2024).
 
     Args:
-        rollout_ids: The rollout of each sample. A rollout enters the group statistics once, with the mean of its
-            segments.
         groups: The prompt group of each sample.
         std_normalization: Divide by the unbiased standard deviation. False gives Dr. GRPO.
 
     Returns:
-        float64 [samples]. A group with one rollout or with equal rewards gets exact zeros.
+        float64 [samples]. A group with one sample or with equal rewards gets exact zeros.
     """
-    segments: dict[Hashable, dict[Hashable, list[float]]] = {}  # group → rollout → rewards
-    for reward, rollout, group in zip(rewards, rollout_ids, groups, strict=True):
-        segments.setdefault(group, {}).setdefault(rollout, []).append(float(reward))
+    by_group: dict[Hashable, list[float]] = {}
+    for reward, group in zip(rewards, groups, strict=True):
+        by_group.setdefault(group, []).append(float(reward))
     means, divisors = {}, {}
-    for group, rollouts in segments.items():
-        x = torch.tensor(
-            [mean(segment_rewards) for segment_rewards in rollouts.values()], dtype=torch.float64
-        )  # Exact for equal rewards.
+    for group, group_rewards in by_group.items():
+        x = torch.tensor(group_rewards, dtype=torch.float64)
         means[group] = float(x.mean())
-        if bool((x == x[0]).all()):  # Avoid amplifying rounding errors by 1 / eps. This covers groups of one.
+        if bool((x == x[0]).all()):  # Avoid amplifying rounding errors by 1e6. This covers groups of one.
             divisors[group] = math.inf
         else:
-            divisors[group] = float(x.std()) + eps if std_normalization else 1.0
+            divisors[group] = float(x.std()) + 1e-6 if std_normalization else 1.0
     relative = [(float(r) - means[group]) / divisors[group] for r, group in zip(rewards, groups, strict=True)]
     return torch.tensor(relative, dtype=torch.float64)
 
@@ -148,11 +135,11 @@ def compute_advantages(
 # --- over the whole batch --------------------------------------------------------------------------------------------
 
 
-def whiten(xs: Sequence[Tensor], loss_masks: Sequence[Tensor], eps: float = 1e-8) -> list[Tensor]:
+def whiten(xs: Sequence[Tensor], loss_masks: Sequence[Tensor]) -> list[Tensor]:
     """Normalize to zero mean and unit (unbiased) variance over all unmasked tokens. Masked tokens become 0."""
     counted = torch.cat([torch.zeros(0), *(x[m != 0] for x, m in zip(xs, loss_masks, strict=True))]).double()
     mean = counted.mean()
-    scale = (counted.var() + eps).rsqrt() if len(counted) > 1 else 0.0
+    scale = (counted.var() + 1e-8).rsqrt() if len(counted) > 1 else 0.0
     return [torch.where(m != 0, ((x - mean) * scale).to(x.dtype), 0.0) for x, m in zip(xs, loss_masks, strict=True)]
 
 
