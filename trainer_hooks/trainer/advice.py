@@ -87,7 +87,7 @@ def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptDat
 
 def saving_advice(args: argparse.Namespace) -> SavingAdvice:
     """Return the `SavingAdvice` of this run, which logs a hint about forward and backward passes that could be skipped."""
-    can_skip = not (getattr(args, "skip_zero_advantages", False) or any(skip_problems(args)))
+    can_skip = not (args.skip_zero_advantages or any(skip_problems(args)))
     has_idle_reference = args.use_kl_loss and not (args.kl_loss_coef or args.kl_coef)
 
     def savings(times: StepTimes, zero_share: float) -> Iterator[Saving]:

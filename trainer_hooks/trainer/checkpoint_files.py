@@ -24,7 +24,7 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
 from trainer_hooks.events.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.events.log import iter_events
 from trainer_hooks.migrations.built_in import migrate_data_position, migrate_rank_state, migrate_run_state
-from trainer_hooks.runs.folders import BUILT_IN_MARK, numbered
+from trainer_hooks.runs.folders import BUILT_IN_MARK, is_same_directory, numbered
 from trainer_hooks.runs.schedule import check_schedule
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.options import build_parser, training_dtype
@@ -147,8 +147,7 @@ def recorded_options(args: argparse.Namespace) -> dict[str, Any]:
 
 def saves_where_it_loads(args: argparse.Namespace) -> bool:
     """Return whether `--load` resumes from the directory in which this run saves its checkpoints."""
-    is_resume = args.load is not None and args.from_rollout is None
-    return is_resume and Path(args.load).resolve() == save_directory(args).resolve()
+    return args.from_rollout is None and is_same_directory(args.load, save_directory(args))
 
 
 def goes_on(args: argparse.Namespace) -> bool:

@@ -202,7 +202,7 @@ def train_rollout(job: Job, runtime: Runtime, report: Report, rollout_id: int, s
         report.signal.see(samples, data)
         zeros, lengths = zero_advantages(args, data), list(map(len, data["tokens"]))
         report.add({SHARE: sum(compress(lengths, zeros)) / max(1, sum(lengths))})
-        if getattr(args, "skip_zero_advantages", False):
+        if args.skip_zero_advantages:
             data[SKIPPED] = zeros
     with report.phase("freeze"):
         data, frozen = freeze(args, runtime.groups, data)

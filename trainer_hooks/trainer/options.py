@@ -418,7 +418,7 @@ def _conflicts(args: argparse.Namespace) -> Iterator[str]:
         yield from (f"--max-rollouts-ahead: {line}" for line in arguments.ahead_problems(args))
         if args.rollout_stop and args.rollout_backend == "sglang":
             yield "--max-rollouts-ahead: SGLang would miss a --rollout-stop across two steps; use stop token ids"
-    if getattr(args, "skip_zero_advantages", False):
+    if args.skip_zero_advantages:
         yield from (f"{SKIP} cannot run this: {line}" for line in skip_problems(args))
     if args.n_samples_per_prompt == 1 and estimator == "grpo" and not (args.kl_loss_coef or args.entropy_coef):
         yield (

@@ -138,10 +138,10 @@ class Runtime(RunBase[ModelGroup]):
             heartbeat_misses=args.heartbeat_misses,
             collective_s=args.cross_cell_timeout,
             configure_s=max(CellTimeouts.configure_s, args.cross_cell_timeout),
-            recovery_s=getattr(args, "recovery_timeout", CellTimeouts.recovery_s),
+            recovery_s=args.recovery_timeout,
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
-        warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not getattr(args, "no_warm_spares", False)
+        warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not args.no_warm_spares
         spares = started.enter_context(closing(WarmSpares(enabled=warm)))
         make_actors, hardware = _place_cells(args, spares, self.relocation.ledger.excluded_gpus)
         make_rollouts = partial(make_actors, "rollout")

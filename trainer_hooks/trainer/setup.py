@@ -37,7 +37,6 @@ from trainer_hooks.trainer.checkpoint_files import (
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.export import check_target
 from trainer_hooks.trainer.initial_policy import find_initial_policy
-from trainer_hooks.trainer.on_policy import REPLAY_NOTICE, drop_routing_replay
 from trainer_hooks.trainer.options import (
     model_problems,
     needs_reference,
@@ -122,7 +121,9 @@ def prepare(args: argparse.Namespace) -> Job:
         summarize(args, prompts, held_out, warmup)  # A command that is rejected prints only its error.
         warn_about_options(args)
         if drops_replay:
-            logger.warning(REPLAY_NOTICE)
+            logger.warning(
+                "--true-on-policy turns off routing replay, because the trainer chooses the rollout's experts without it."
+            )
         return Job(args, tokenizer, rewards, prompts, held_out, warmup.prompts if warmup else [], opened.pop_all())
 
 
@@ -243,10 +244,8 @@ def _cells(cells: int | None, ranks: int, side: str, gpus: int | None) -> int | 
 def count_steps(args: argparse.Namespace) -> None:
     """Set the optimizer steps per rollout from `--num-steps-per-rollout` or `--global-batch-size`, which must agree."""
     samples = args.rollout_batch_size * args.n_samples_per_prompt
-    requested, size = (
-        args.num_steps_per_rollout,
-        None if args.use_dynamic_global_batch_size else args.global_batch_size,
-    )
+    requested = args.num_steps_per_rollout
+    size = None if args.use_dynamic_global_batch_size else args.global_batch_size
     derived = None if size is None else math.ceil(samples / size)
     if requested is not None and derived is not None and requested != derived:
         raise ValueError(
@@ -254,6 +253,23 @@ def count_steps(args: argparse.Namespace) -> None:
         )
     args.num_steps_per_rollout = requested or derived or 1
     args.disable_rollout_trim_samples = True  # Leftover samples form a smaller step.
+
+
+def drop_routing_replay(args: argparse.Namespace) -> bool:
+    """Turn off routing replay under --true-on-policy, and return whether it was on. The steps must have been counted.
+
+    Raises:
+        ValueError: The replay is not redundant, because some tokens are trained with other weights than generated them.
+    """
+    if not (args.true_on_policy and args.use_rollout_routing_replay):
+        return False
+    if args.max_rollouts_ahead > 0 or args.num_steps_per_rollout > 1:
+        raise ValueError(
+            "--use-rollout-routing-replay: --true-on-policy cannot replay experts for other weights than the rollout's; "
+            "leave it out, or use --num-steps-per-rollout 1 without --max-rollouts-ahead"
+        )
+    args.use_rollout_routing_replay = False
+    return True
 
 
 def check_cells(args: argparse.Namespace) -> None:

@@ -56,16 +56,14 @@ def forward_backward(model: torch.nn.Module, batches: Sequence[MicroBatch], obje
     `objective` is a key of `OBJECTIVES`. Returns the cell's additive metrics, which are identical on all of its ranks.
     """
     results, groups = _run_schedule(model, batches, OBJECTIVES[objective], train=True), batches[0].groups
-    names: list[list[str]] = [sorted(results[0]) if results else []]
-    if groups.pp.size() > 1:
-        dist.broadcast_object_list(names, group=groups.pp, group_src=groups.pp.size() - 1)
-    values = torch.zeros(len(names[0]), dtype=torch.float64, device=device())
+    names = from_all_ranks(sorted(results[0]) if results else [], groups.pp)[-1]  # Only the last stage has results.
+    values = torch.zeros(len(names), dtype=torch.float64, device=device())
     for metrics in results:
-        values += torch.stack([metrics[name].detach().double() for name in names[0]])
+        values += torch.stack([metrics[name].detach().double() for name in names])
     dist.all_reduce(values, group=groups.dp_cp)
     if groups.pp.size() > 1:
         dist.broadcast(values, group=groups.pp, group_src=groups.pp.size() - 1)
-    return dict(zip(names[0], values.tolist(), strict=True)) | _routing_mismatch(model, batches)
+    return dict(zip(names, values.tolist(), strict=True)) | _routing_mismatch(model, batches)
 
 
 def _routing_mismatch(model: torch.nn.Module, batches: Sequence[MicroBatch]) -> dict[str, float]:

@@ -151,11 +151,8 @@ class TrainerRank:
             wd_incr_style="constant",
         )
         if self.reference is not None:
-            with torch.no_grad():
-                for reference_param, policy_param in zip(
-                    self.reference.parameters(), self.model.parameters(), strict=True
-                ):
-                    reference_param.copy_(policy_param)
+            for reference_param, policy_param in zip(self.reference.parameters(), self.model.parameters(), strict=True):
+                reference_param.copy_(policy_param.detach())
 
     def logprobs(self, shard: Shard, *, reference: bool = False) -> list[torch.Tensor]:
         """Return each response's logprobs [R] under the policy or the reference model, on the CPU.
