@@ -23,7 +23,6 @@ class MoEConfig:
 
     Attributes:
         layers: The indices of the MoE layers.
-        num_experts, top_k: The number of experts, and the router's top-k.
         ffn_hidden_size, shared_size: The width of one expert, and of the shared expert (0 without one).
         normalized, sigmoid: See `Family`.
         scale: `routed_scaling_factor`.

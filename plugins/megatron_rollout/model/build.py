@@ -119,9 +119,7 @@ def build_model(
     """Build this rank's part of the model on the current device, with uninitialized parameters.
 
     Args:
-        architecture: The model's description.
         config: The result of `transformer_config`.
-        max_sequence_length: The longest sequence.
         pg_collection: The process groups. The default is megatron-core's global ones.
         invariant: Apply `make_invariant`.
 

@@ -94,7 +94,6 @@ class Family:
         normalized: Whether a token's routing weights sum to 1, for families without `norm_topk_prob`.
         sigmoid: Whether the router scores by sigmoid and selects experts with a correction bias.
         latent: Whether attention is MLA.
-        interleaved_rope: Whether RoPE is interleaved.
         norms_after: Whether the outputs of attention and MLP are normalized too.
         joint_gate_up: Whether checkpoints store a dense MLP's gate and up projections as one tensor.
         delta: The names of the input projections of Gated DeltaNet layers. Such models also have gated attention and
@@ -105,12 +104,10 @@ class Family:
         config_type: The `model_type` whose config class in transformers applies, if it is not the family's own.
         mtp: The names of the MTP head, if the family's checkpoints may have one.
         indexer, interleaved_indexer: Whether MLA is sparse, and whether its indexer's RoPE is interleaved.
-        norms: The names of a layer's norms.
         wide_qk_norm: Whether one norm spans all query heads and another all key heads.
         value_norm: Whether values are normalized, without a weight.
         windows: Whether the family reads `sliding_window`, and `layer_types` if it has them.
         rope_by_type: Whether `rope_parameters` has an entry for each type of layer.
-        sinks: Whether attention has sinks.
         score_scale: The factor on attention scores, if it is not 1 / sqrt(head_dim).
         activation: The kind of the MLPs' activation function.
         scaled: Whether embeddings are multiplied by sqrt(hidden_size), and each layer's output by a stored scalar.

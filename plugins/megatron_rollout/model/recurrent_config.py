@@ -110,7 +110,6 @@ class Mamba2Config(RecurrentConfig):
     Attributes:
         groups: The heads of a group share their B and C, and are normalized together.
         state_size: The dimension of B and C.
-        conv_bias: Whether the convolution has a bias.
     """
 
     name: ClassVar[str] = "Mamba-2"

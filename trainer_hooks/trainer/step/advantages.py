@@ -115,7 +115,6 @@ def compute_advantages(
 
     Args:
         rewards: One per sample. For grpo and reinforce_plus_plus_baseline they come from `grpo_rewards`.
-        loss_masks: [R] per sample.
         penalties: `--kl-coef` times the KL to the reference, [R] per sample.
         values: The critic's values, [R] per sample. Only ppo uses them.
     """

@@ -38,8 +38,7 @@ class PolicyLossConfig:
         kl_loss_type: One of `KL_LOSS_TYPES`. The gradient of k1 does not depend on the reference, so it suits no loss.
         entropy_coef: Weight of the entropy bonus.
         use_tis: Truncated importance sampling (TIS): weight tokens by exp(old logprob - rollout logprob).
-        tis_clip: The maximum TIS weight.
-        tis_clip_low: The minimum TIS weight.
+        tis_clip, tis_clip_low: The maximum and the minimum TIS weight.
         use_rollout_logprobs: The old logprobs are the rollout's, so the mismatch is measured on the current ones.
     """
 
@@ -67,7 +66,6 @@ def loss_weights(
     """Return the weight of each response token in the step's loss, [R] per sample.
 
     Args:
-        loss_masks: [R] per sample.
         calculate_per_token_loss: Average over all tokens. Otherwise, average within each rollout and then over
             rollouts.
         global_tokens: The sum of the step's loss masks across all cells.

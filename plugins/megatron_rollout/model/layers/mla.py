@@ -60,7 +60,6 @@ class LatentAttention(Attention):
         return hidden_states if self.q_layernorm is None else self.q_layernorm(self.linear_q_down_proj(hidden_states))
 
     def expand_query(self, compressed: torch.Tensor) -> torch.Tensor:
-        """Apply the queries' up projection."""
         return self.linear_q_up_proj(compressed)[0].unflatten(-1, (-1, self.latent.key))
 
     def kv_up_weight(self) -> torch.Tensor:

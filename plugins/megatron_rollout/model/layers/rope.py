@@ -37,7 +37,6 @@ def _rotate_pack(
         t: [T / CP, heads, d].
         cu_seqlens: The cumulative lengths of the whole pack.
         freqs: [longest, 1, 1, r]. Only the first r dimensions of a head are rotated.
-        cp_group: The context-parallel process group.
     """
     positions = _positions(cu_seqlens, t.shape[0], cp_group.size(), cp_group.rank())
     size = freqs.shape[-1]

@@ -56,9 +56,6 @@ class Indexer(torch.nn.Module):
     """The projections of the sparse-attention indexer, which are replicated on every TP rank.
 
     The indexer's positive constant factors are left out, because they do not change which keys are selected.
-
-    Args:
-        rotary_scale: See `Architecture.rotary_scale`.
     """
 
     def __init__(self, config: Any, sizes: IndexerConfig, q_lora_rank: int, rotary_scale: float) -> None:
