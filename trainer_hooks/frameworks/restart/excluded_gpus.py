@@ -25,24 +25,27 @@ class ExcludedGpus:
     """
 
     def __init__(self, args: Namespace, gpus: Iterable[Gpu]) -> None:
-        options = view(args)
+        self._args = args
         self._by_node: dict[str, set[int]] = defaultdict(set)
         for node, gpu in gpus:
             self._by_node[node].add(int(gpu))
-        cell_gpus = options.actor_num_nodes * options.actor_num_gpus_per_node // args.num_trainer_cells
-        server_gpus = options.rollout_num_gpus_per_engine or 1
-        #: A server needs consecutive GPUs, so a node's are left out in such blocks. With 0, no block would line up.
-        self._block = 0 if cell_gpus % server_gpus or options.sglang_config else server_gpus
 
     def __bool__(self) -> bool:
         return bool(self._by_node)
+
+    def _block_size(self) -> int:
+        """A server needs consecutive GPUs, so a node's are left out in such blocks. With 0, no block would line up."""
+        options = view(self._args)
+        cell_gpus = options.actor_num_nodes * options.actor_num_gpus_per_node // options.num_trainer_cells
+        server_gpus = options.rollout_num_gpus_per_engine or 1
+        return 0 if cell_gpus % server_gpus or options.sglang_config else server_gpus
 
     def _unusable(self) -> dict[str, set[int]]:
         """Return the GPUs to avoid on each live node with a fault."""
         unusable = {}
         for node, count in gpus_by_node().items():
             if node in self._by_node:
-                size = self._block or count
+                size = self._block_size() or count
                 blocks = {gpu // size for gpu in self._by_node[node]}
                 unusable[node] = {gpu for gpu in range(count) if gpu // size in blocks or gpu >= count // size * size}
         return unusable
