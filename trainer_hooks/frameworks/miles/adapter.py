@@ -11,14 +11,16 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from megatron_rollout.model.families import FAMILIES
 from megatron_rollout.patches import Original, patched
 from trainer_hooks.frameworks.launcher.override_files import given_options
 from trainer_hooks.frameworks.miles.faults import FAULTS
-from trainer_hooks.frameworks.miles.options import problems_with
 from trainer_hooks.frameworks.miles.rules import RULES
 from trainer_hooks.frameworks.miles.targets import MilesTargets
+from trainer_hooks.frameworks.options.args import common_problems, group_problems, model_of, setting_problems
 from trainer_hooks.frameworks.seam.adapter import Adapter, NamedTensors
 from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.frameworks.seam.targets import Feature
 from trainer_hooks.frameworks.security.auth import token_of
 
@@ -132,11 +134,20 @@ class MilesAdapter(Adapter):
         return bool(args.starts_inference_engines)
 
     def rollout_problems(self, args: Namespace) -> list[str]:
-        problems = problems_with(args, lambda args: args.sglang.models)
-        router = view(args)["router"]  # Miles stores --use-miles-router as `--router miles`.
-        if token_of(args) and (view(args)["use_miles_router"] or getattr(router, "value", router) == "miles"):
+        problems, options = common_problems(args), view(args)
+        shares_outer = options["experts_shared_outer_loras"] and not options["lora_train_only"]
+        if shares_outer and (model := model_of(args)) and model.family == FAMILIES["qwen3_5_moe"]:
+            hint = "Miles' bridge sends this model's experts one after the other under the same name; leave it out"
+            problems.append(f"--experts-shared-outer-loras: {hint}")
+        derived = setting_problems(Settings(args).derived_sglang_options or {}, warn=False)
+        problems += [f"another option lets Miles set --sglang-{line}" for line in derived]
+        if options.sglang_config or options.eval_num_gpus:
+            for served in args.sglang.models:
+                for group in served.server_groups:
+                    problems += [f"engines of {served.name}: {line}" for line in group_problems(args, group)]
+        if token_of(args) and options["router"] == "miles":  # That is how Miles stores --use-miles-router.
             problems.append("--rollout-http-token: Miles' own router would lend it to every caller; leave it out")
-        return problems
+        return list(dict.fromkeys(problems))
 
     def use_servers(self, args: Namespace) -> None:
         from trainer_hooks.frameworks.miles.engines import use_our_servers

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from miles.backends.megatron_utils.megatron_config import resolve_args_checkpoint_load
 
 from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.checkpoints import load_options
 from trainer_hooks.frameworks.checkpoints.directories import tracks_adapters
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
@@ -29,8 +30,7 @@ from trainer_hooks.frameworks.miles.debug_log import debug_log_of
 from trainer_hooks.frameworks.miles.executor import load_former_positions
 from trainer_hooks.frameworks.miles.features import select_features, wants_our_cells
 from trainer_hooks.frameworks.miles.lora.options import adapter_checkpoint, base_options, prepare_adapter
-from trainer_hooks.frameworks.miles.options import read_with
-from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments, wants_megatron
 from trainer_hooks.frameworks.options.lean_steps import OMITS_ZEROS
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
@@ -59,9 +59,13 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
     ours = vars(add_launcher_arguments(ArgumentParser()).parse_args([]))
     adapters: dict[str, object] = {}
     given = Namespace()
+    flat = Namespace()
 
-    def prepare(args: Namespace) -> None:
+    def before_checks(first_check: Original, args: Namespace) -> None:
+        """Translate options before Miles validates them."""
         vars(given).update(vars(args))
+        if wants_megatron(args) and args.deterministic:  # Miles sends seeds only with SGLang's flag.
+            args.sglang_enable_deterministic_inference = True
         vars(args).update(changes)
         schedule_one_step(args)  # The launcher does that only around the first parse.
         select_features(args, wants_our_cells(given))
@@ -69,14 +73,26 @@ def read(parse: Callable[[], Any], changes: Mapping[str, object]) -> tuple[Names
         if args.num_trainer_cells is not None and args.lora_rank and tracks_adapters(args.load):
             adapters.update(load=args.load, ckpt_step=args.ckpt_step)
             args.load = args.ckpt_step = None  # Miles refuses such a --load. `_changes` names the adapter instead.
+        first_check(args)
 
-    def take_our_options(args: Namespace, _: Namespace) -> Namespace:
+    def after_checks(last_check: Original, args: Namespace) -> None:
+        """Read the SGLang options that Miles has derived."""
+        nonlocal flat
+        last_check(args)
         flat = copy.copy(args)
         for name in ours:  # Miles refuses an option that none of its classes has.
             delattr(args, name)
-        return flat
+        Settings(flat).derived_sglang_options = {
+            name.removeprefix("sglang_"): value
+            for name, value in vars(args).items()
+            if name.startswith("sglang_") and "router" not in name and value != getattr(given, name, None)
+        }
 
-    args, config = read_with(parse, prepare, take_our_options)
+    with contextlib.ExitStack() as patches:
+        wrapper_of("miles.utils.arguments", "miles_validate_args", until=patches)(before_checks)
+        wrapper_of("miles.utils.arguments", "sglang_validate_args", until=patches)(after_checks)
+        config = parse()
+    args = flat
     vars(args).update(hooks.flattened_config(config))
     vars(args).update(adapters)
     if args.train_backend == "megatron" and not adapters:  # Miles does this only when it starts a trainer.

@@ -15,16 +15,16 @@ from miles.ray.specs.inference import POOL_CATEGORY_INFERENCE_ENGINE, InferenceE
 
 from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
 from megatron_rollout.patches import Original
+from megatron_rollout.serve.args import option_problems
 from trainer_hooks.cells.supervision.cell import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.miles.options import engine_command
 from trainer_hooks.frameworks.miles.rollouts.clients import retry_requests, send_token
 from trainer_hooks.frameworks.miles.specs import change_specs
 from trainer_hooks.frameworks.miles.targets import MilesTargets
 from trainer_hooks.frameworks.miles.workers import Handle, Pool, ask_manager, checks, last_output, watched
 from trainer_hooks.frameworks.options.args import wants_megatron
-from trainer_hooks.frameworks.servers.command import check_backend, server_command, token_variables
+from trainer_hooks.frameworks.servers.command import check_backend, replace_sglang, server_command, token_variables
 from trainer_hooks.frameworks.servers.losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.pinger import Pinger, Silence
 
@@ -44,10 +44,15 @@ class MegatronEngineSpec(InferenceEngineSpec):
     server_command: list[str]
 
     def launch_command(self, ctx: object) -> str:
+        """Raise ValueError if Miles has added an unsupported flag. The server would exit, and Miles would wait for it."""
         for entry, variable in _TOKENS.items():
             if token := self.partial_static_meta.values[entry]:
                 _pass_token(shlex.join(self.server_command), variable, token)
-        return engine_command(super().launch_command, self.server_command, ctx)
+        command = replace_sglang(super().launch_command, self.server_command, ctx)
+        names = [word[2:].partition("=")[0] for word in shlex.split(command) if word.startswith("--")]
+        if unsupported := option_problems(dict.fromkeys(names), warn=False):
+            raise ValueError(f"--rollout-backend megatron: Miles starts its engines with --{'; --'.join(unsupported)}")
+        return command
 
 
 @functools.cache
