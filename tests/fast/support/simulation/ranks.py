@@ -453,9 +453,6 @@ class Cells(UpdatingCells):
             self.run.pool.close()
             self._world.servers.end_with_manager()
 
-    def _sender(self):
-        return self._send
-
     def _send(self, version, assigned):
         def push(cell, actor):
             servers = [server.handle for server in assigned[cell] if server.handle is not None]

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import ray
@@ -22,7 +22,7 @@ from trainer_hooks.frameworks.seam.protocols import Batch
 from trainer_hooks.frameworks.seam.settings import training_roles
 from trainer_hooks.frameworks.servers.losses import NoLiveEngines
 from trainer_hooks.frameworks.slime.driver.pool import ServerPool
-from trainer_hooks.frameworks.slime.driver.weight_update import Sender, WeightUpdate
+from trainer_hooks.frameworks.slime.driver.weight_update import Assignment, Sent, WeightUpdate
 from trainer_hooks.stop.deadline import deadline
 from trainer_hooks.stop.listener import listener
 
@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 
 
 class UpdatingCells(FrameworkCells):
-    """Trainer cells with weight updates. A subclass provides the framework's way of sending weights in `_sender`."""
+    """Trainer cells with weight updates. A subclass provides the framework's way of sending weights in `_send`."""
 
-    _update_class = WeightUpdate
+    _create_update: Callable[..., WeightUpdate] = WeightUpdate
     #: Whether the weights have changed since the last update.
     _has_trained = False
 
@@ -40,13 +40,14 @@ class UpdatingCells(FrameworkCells):
     def _pool(self) -> ServerPool:
         return ServerPool(self.args, self._manager, self.run.slots, self.run.log, self.run.relocation)
 
-    def _sender(self) -> Sender:
+    def _send(self, version: int, assigned: Assignment) -> Sent:
+        """The `Sender` of these cells."""
         raise NotImplementedError
 
     @functools.cached_property
     def _update(self) -> WeightUpdate:
         pairing = Pairing(self.size, view(self.args).colocate)
-        return self._update_class(self.args, self.run, self.cells, self._pool, pairing, self._sender())
+        return self._create_update(self.args, self.run, self.cells, self._pool, pairing, self._send)
 
     def update_weights(self) -> None:
         """Send the weights to all live servers. See `WeightUpdate.send` for the errors."""

@@ -454,17 +454,16 @@ class WeightUpdate:
         return refusals
 
     def _probe(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
-        """Run `_send_only` as part of a diagnosis. That ends by itself, so the recovery timeout leaves it out."""
-        with self._recovery.paused():
-            return self._send_only(sender, receivers)
+        """Send the weights only to `receivers`, and return the error or None. The next attempt reconnects everything.
 
-    def _send_only(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
-        """Send the weights only to `receivers`, and return the error or None. The next attempt reconnects everything."""
-        servers, numbers = self._pool.engines(), _live_numbers(receivers)
-        self._done.clear()
-        self._connections = dict.fromkeys(self._connections)
-        if error := self._disconnect(self._cells.live, servers):
-            return error
-        chosen = [server for server in servers if server.number in numbers or self._is_on(sender, server)]
-        chosen = [server if server.number in numbers else replace(server, handle=None) for server in chosen]
-        return self._send(self._assign([sender], chosen)).get(sender.index)
+        This is part of a diagnosis, which ends by itself, so the recovery timeout leaves it out.
+        """
+        with self._recovery.paused():
+            servers, numbers = self._pool.engines(), _live_numbers(receivers)
+            self._done.clear()
+            self._connections = dict.fromkeys(self._connections)
+            if error := self._disconnect(self._cells.live, servers):
+                return error
+            chosen = [server for server in servers if server.number in numbers or self._is_on(sender, server)]
+            chosen = [server if server.number in numbers else replace(server, handle=None) for server in chosen]
+            return self._send(self._assign([sender], chosen)).get(sender.index)
