@@ -25,7 +25,7 @@ from trainer_hooks.frameworks.options.timeouts import extend_retries
 from trainer_hooks.frameworks.servers import pinger
 from trainer_hooks.frameworks.servers.pinger import SILENCE_S
 from trainer_hooks.frameworks.slime.servers import manager
-from trainer_hooks.frameworks.slime.servers.serving_cluster import with_cluster_watch
+from trainer_hooks.frameworks.slime.servers.serving_cluster import WatchingCluster
 
 SERVERS, PROMPTS, ANSWERS = 3, 9, 4
 #: slime's attempts for each request, a second apart.
@@ -125,7 +125,7 @@ def cluster(monkeypatch):
     try:
         # With trainer cells, slime 0.4.0 gets none of their options.
         args = Namespace(rollout_external=False, rollout_silence_timeout=SILENCE_S / FACTOR)
-        made = with_cluster_watch(ServingCluster)(args)
+        made = manager.with_mixin(WatchingCluster, ServingCluster)(args)
         try:
             wait_for(lambda: made._service.policy.routing.settled)
             yield made

@@ -28,7 +28,6 @@ from trainer_hooks.frameworks.seam.targets import Target
 from trainer_hooks.frameworks.servers.command import replace_sglang, server_command
 from trainer_hooks.frameworks.slime.framework_classes import derive_actor
 from trainer_hooks.frameworks.slime.servers import serving_cluster
-from trainer_hooks.frameworks.slime.servers.start import with_megatron_servers
 
 
 def host_args(checkpoint, *given: str, **others) -> Namespace:
@@ -323,7 +322,7 @@ def derived_in_slime(monkeypatch, **given):
 @pytest.mark.parametrize("given", [dict(rollout_external=True), dict(num_trainer_cells=1)])
 def test_slimes_engines_are_checked_in_the_manager_that_owns_them(given, monkeypatch):
     derived, args = derived_in_slime(monkeypatch, **given, deterministic=True, sglang_ep_size=8)
-    assert derived == {"RolloutManager": with_megatron_servers}
+    assert derived == {"RolloutManager": serving_cluster.with_megatron_servers}
     assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
 
 

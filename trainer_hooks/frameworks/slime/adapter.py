@@ -17,13 +17,13 @@ from trainer_hooks.frameworks.seam.targets import Feature
 from trainer_hooks.frameworks.slime.faults import FAULTS
 from trainer_hooks.frameworks.slime.framework_classes import submit_by_shell
 from trainer_hooks.frameworks.slime.rules import RULES
-from trainer_hooks.frameworks.slime.servers.draft_model import keep_draft_model
+from trainer_hooks.frameworks.slime.servers.draft_model import configured_models, keep_draft_model
 from trainer_hooks.frameworks.slime.start_check import StartCheck
 from trainer_hooks.frameworks.slime.targets import SlimeTargets
 
 #: The options of features that slime does not have.
 _NEVER_IN_SLIME = """
-    ci_inject_rollout_data_path colocate_memory_peak_device colocate_memory_peak_device debug_skip_weight_update
+    ci_inject_rollout_data_path colocate_memory_peak_device debug_skip_weight_update
     eval_num_gpus eval_uses_snapshots ft_components fully_async indep_dp lora_adapter_path lora_alpha lora_rank
     lora_type max_seq_len max_weight_staleness megatron_config megatron_to_hf_mode multi_lora
     offload_train_retain_host_backup offload_train_target opd_top_k_strategy opd_topk_per_position
@@ -81,7 +81,7 @@ class SlimeAdapter(Adapter):
         return [parser]
 
     def submit(self, options: str) -> None:
-        submit_by_shell(self.targets.exec_command, options)
+        submit_by_shell(options)
 
     def role_options(self, args: Namespace, role: str) -> Namespace:
         if not view(args).megatron_config_path:
@@ -162,10 +162,7 @@ class SlimeAdapter(Adapter):
 
 def _group_problems(args: Namespace) -> Iterable[str]:
     """Yield one message for each unsupported setting in --sglang-config."""
-    from slime.backends.sglang_utils.sglang_config import SglangConfig
-
-    for model in SglangConfig.from_yaml(args.sglang_config).models:
-        model.resolve(args)
+    for model in configured_models(args):
         for group in model.server_groups:
             group.overrides = {name.replace("-", "_"): value for name, value in group.overrides.items()}
             yield from (f"{model.name}: {line}" for line in group_problems(args, group))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Callable
 from types import ModuleType
@@ -13,15 +14,16 @@ from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.frameworks.launcher.usage import SUBMIT
 from trainer_hooks.frameworks.seam.targets import Target
+from trainer_hooks.frameworks.slime.targets import SlimeTargets
 
 
-def submit_by_shell(target: Target, options: str) -> None:
+def submit_by_shell(options: str) -> None:
     """Patch the function that a launch script uses for `ray job submit`, so that the job runs our launcher.
 
     `options` go before the job's script.
     """
 
-    @target.wrapper()
+    @SlimeTargets.exec_command.wrapper()
     def exec_command(original: Original, command: str, *given: object, **named: object) -> Any:
         """Make launch scripts submit our launcher."""
         if SUBMIT in command:
@@ -54,6 +56,25 @@ def derive_actor(target: Target, derive: Callable[[type], type]) -> None:
     derived = derive(upstream)
     derived.__name__ = derived.__qualname__ = upstream.__name__
     replace_everywhere(target.owner, target.name, ray.remote(derived))
+
+
+def prepare_actor(target: Target, prepare: Callable[[], None]) -> None:
+    """Make the processes of a Ray actor class call `prepare` before its constructor. Call this in the driver."""
+
+    def derive(base: type) -> type:
+        class Prepared(base):
+            def __init__(self, *given: object, **named: object) -> None:
+                prepare()
+                super().__init__(*given, **named)
+
+        return Prepared
+
+    derive_actor(target, derive)
+
+
+def replace_engine(engine: type) -> None:
+    """Make this process start `engine` in place of slime's `SGLangEngine`."""
+    replace_everywhere(importlib.import_module(SlimeTargets.init_engine.module), "SGLangEngine", engine)
 
 
 def tie_to_driver(manager: Any) -> None:

@@ -11,22 +11,13 @@ from typing import Any
 
 from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.seam.protocols import flattened
-from trainer_hooks.frameworks.slime.framework_classes import derive_actor
+from trainer_hooks.frameworks.slime.framework_classes import prepare_actor
 from trainer_hooks.frameworks.slime.targets import SlimeTargets
 
 
 def retry_in_manager(args: Namespace) -> None:
     """Make the rollout manager call `retry_aborted_episodes`. Call this in the driver."""
-    derive_actor(SlimeTargets.manager, _with_retries)
-
-
-def _with_retries(manager: type) -> type:
-    class WithRetries(manager):
-        def __init__(self, *given: object, **named: object) -> None:
-            retry_aborted_episodes()
-            super().__init__(*given, **named)
-
-    return WithRetries
+    prepare_actor(SlimeTargets.manager, retry_aborted_episodes)
 
 
 def retry_aborted_episodes() -> None:

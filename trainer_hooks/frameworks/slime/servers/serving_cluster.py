@@ -1,6 +1,7 @@
 """Make slime start Megatron servers, whichever of its actors owns them.
 
 Without trainer cells, that is `ServingCluster`, a detached actor that also has the routers and the GPUs.
+This module imports slime only when it is used.
 """
 
 from __future__ import annotations
@@ -13,13 +14,15 @@ import ray
 from ray.actor import ActorHandle
 
 from megatron_rollout.runtime.threads import wait_until
+from trainer_hooks.frameworks.options.timeouts import extend_retries
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.frameworks.security.admin_token import with_admin_token
 from trainer_hooks.frameworks.security.auth import authorize_rollout_functions
-from trainer_hooks.frameworks.slime.framework_classes import derive_actor
+from trainer_hooks.frameworks.servers.drafts import log_acceptance
+from trainer_hooks.frameworks.slime.framework_classes import derive_actor, replace_engine
 from trainer_hooks.frameworks.slime.rollouts.request_migration import retry_streams
 from trainer_hooks.frameworks.slime.servers.manager import WatchingManager, with_mixin
-from trainer_hooks.frameworks.slime.servers.start import adapt_options, with_megatron_servers
+from trainer_hooks.frameworks.slime.servers.router_fields import check_router
 from trainer_hooks.frameworks.slime.servers.states import EXIT_S
 from trainer_hooks.frameworks.slime.targets import SlimeTargets
 
@@ -29,14 +32,18 @@ _TOKEN = "rollout_http_token"
 
 
 def use_servers(args: Namespace) -> None:
-    """Call this in the driver."""
-    adapt_options(args)
+    """Call this in the driver. It also sets the SGLang options that slime's trainer and rollout functions read."""
+    args.sglang_ep_size = 1  # Otherwise a colocated trainer sends each rank only its EP shard of the experts.
+    extend_retries(args)
+    log_acceptance(args)
+    if args.deterministic:  # This makes slime send a seed with each request.
+        args.sglang_enable_deterministic_inference = True
     _warn_about_prefix_cache(args)
     if args.rollout_external or args.num_trainer_cells is not None:
         derive_actor(SlimeTargets.manager, with_megatron_servers)
         return
     derive_actor(SlimeTargets.manager, lambda base: with_admin_token(with_mixin(_BorrowingManager, base)))
-    derive_actor(SlimeTargets.serving_cluster, lambda base: with_megatron_servers(with_cluster_watch(base)))
+    derive_actor(SlimeTargets.serving_cluster, lambda base: with_megatron_servers(with_mixin(WatchingCluster, base)))
     if Settings(args).has_drawn_token and not args.rollout_session_id:
         # slime may find the servers of a failed launch by a digest of all options.
         args.rollout_session_id = SlimeTargets.session_name.get()(Namespace(**vars(args) | {_TOKEN: None}))
@@ -44,6 +51,25 @@ def use_servers(args: Namespace) -> None:
         from trainer_hooks.frameworks.slime.driver.update_retry import use_update_retries
 
         use_update_retries(args)
+
+
+def with_megatron_servers(owner: type) -> type:
+    """Derive a class from the actor that starts slime's servers, so that it starts Megatron servers and verifies them."""
+
+    class WithMegatronServers(owner):
+        def __init__(self, *given: object, **named: object) -> None:
+            from trainer_hooks.frameworks.slime.servers.server import SlimeServerActor, check_engines
+
+            replace_engine(with_admin_token(SlimeServerActor))
+            super().__init__(*given, **named)
+            args = self.args
+            authorize_rollout_functions(args)
+            check_engines([engine for model in self.servers.values() for engine in model.engines], args)
+            retry_streams()
+            if self.servers:
+                check_router(args, next(iter(self.servers.values())))
+
+    return with_admin_token(WithMegatronServers)
 
 
 def _warn_about_prefix_cache(args: Namespace) -> None:
@@ -71,13 +97,11 @@ class _BorrowingManager:
         return bool(ray.get(self.serving.await_dead_engine.remote()))
 
 
-def with_cluster_watch(cluster: type) -> type:
-    """Derive a class from `ServingCluster` that finds dead servers within seconds. slime checks every ten minutes."""
-    return with_mixin(_WatchingCluster, cluster)
+class WatchingCluster(WatchingManager):
+    """A mixin for `ServingCluster` that takes dead servers out of service within seconds.
 
-
-class _WatchingCluster(WatchingManager):
-    """Takes dead servers out of service. slime restarts them at the next weight update."""
+    slime checks every ten minutes, and restarts them at the next weight update.
+    """
 
     def recover_updatable_engines(self) -> object:
         self._service.find_deaths()  # A server may have died since the last round.
