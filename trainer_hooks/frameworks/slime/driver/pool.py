@@ -27,7 +27,8 @@ from trainer_hooks.frameworks.driver.manager_watch import GenerationWatch, Manag
 from trainer_hooks.frameworks.options.timeouts import command_limit
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.servers.losses import NoLiveEngines
-from trainer_hooks.frameworks.slime.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
+from trainer_hooks.frameworks.slime.servers.control import LogEntry, RolloutServer, ServerReport
+from trainer_hooks.frameworks.slime.servers.service import ServerService
 from trainer_hooks.frameworks.slime.servers.states import EXIT_S, START_FAILED
 from trainer_hooks.stop.listener import listener
 
@@ -90,8 +91,9 @@ class ServerPool:
         self.threads = RayThreads()
 
     @functools.cached_property
-    def control(self) -> ServerControl:
-        control: ServerControl = ray.get(self._manager.server_control.remote(), timeout=self._args.cell_start_timeout)
+    def control(self) -> ServerService:
+        """A `Link` to the rollout manager's service."""
+        control: ServerService = ray.get(self._manager.server_control.remote(), timeout=self._args.cell_start_timeout)
         return control
 
     def engines(self) -> list[RolloutServer]:
@@ -256,7 +258,7 @@ class ServerPool:
     def repair(self, rollout_id: int) -> None:
         """Prepare the servers for a weight update: remove dead ones and add ready replacements.
 
-        See `ServerControl.prepare_update`. With `--on-cell-failure wait`, this waits for all replacements.
+        See `ServerService.prepare_update`. With `--on-cell-failure wait`, this waits for all replacements.
 
         Raises:
             KeyboardInterrupt: A stop has ended the wait for a replacement, also in another thread than the main one.

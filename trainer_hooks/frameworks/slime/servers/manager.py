@@ -60,27 +60,25 @@ class SupervisingManager(WatchingManager):
         super().__init__(args, *more, **named)
 
     def server_control(self) -> Link:
-        """Return the driver's `ServerControl`."""
+        """Return the driver's proxy of the `ServerService`."""
         return self._service.link()
 
-    def offload(self, tags: Sequence[str] | None = None) -> None:
+    def offload(self) -> None:
         with self._phase("offload"):
-            self._service.offload(tags)
+            self._service.offload()
 
     def onload(self, tags: Sequence[str] | None = None) -> None:
         with self._phase("offload"):
             self._service.onload(tags)
 
     def onload_weights(self) -> None:
-        with self._phase("offload"):
-            self._service.onload(["weights"])
+        self.onload(["weights"])
 
     def onload_kv(self, early: bool = False) -> None:
         """With `early`, the driver does this ahead of the script, whose call then does nothing."""
         is_done, self._has_early_kv = self._has_early_kv, early
         if not is_done:
-            with self._phase("offload"):
-                self._service.onload(["kv_cache", "cuda_graph"])
+            self.onload(["kv_cache", "cuda_graph"])
 
     def recover_updatable_engines(self) -> None:
         """Do nothing, because the supervisor restarts servers."""

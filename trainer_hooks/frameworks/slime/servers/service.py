@@ -55,7 +55,9 @@ _ROUTE_S = 5.0
 
 
 class ServerService:
-    """Runs one `ServerSupervisor` per model of a rollout manager, in a background thread. It implements `ServerControl`.
+    """Runs one `ServerSupervisor` per model of a rollout manager, in a background thread.
+
+    The driver calls it through `link`, from several threads and also while a rollout is being generated.
 
     Args:
         routers: The routers that the manager has started, by port.
@@ -70,12 +72,12 @@ class ServerService:
     """
 
     def __init__(
-        self, manager: RolloutManager, routers: Mapping[int, RouterProcess], restarts: bool, began: float | None = None
+        self, manager: RolloutManager, routers: Mapping[int, RouterProcess], restarts: bool, began: float
     ) -> None:
         self.stopped = threading.Event()
         self.on_leave: Callable[[str], None] = lambda url: None
         self.on_join: Callable[[str], None] = lambda url: None
-        self._began = began
+        self._began: float | None = began
         self._args = manager.args
         self._changed = threading.Condition()
         self._due = threading.Event()
@@ -137,7 +139,6 @@ class ServerService:
         )
 
     def link(self) -> Link:
-        """Return the driver's `ServerControl`."""
         if self._link is None:
             self._link = LinkServer(self, ray.util.get_node_ip_address(), 2.0 * self._limit_s)
         return self._link.link
@@ -197,20 +198,20 @@ class ServerService:
     # For the rollout manager
 
     def find_deaths(self) -> None:
-        """Probe all servers now."""
+        """Check now which servers are dead, with a probe that is safe for a paused server."""
         with self._changed:
             for supervisor in self._supervisors.values():
                 supervisor.observe_again()
         self._wait(lambda: all(supervisor.observed for supervisor in self._supervisors.values()), _OBSERVE_S)
 
-    def offload(self, tags: Sequence[str] | None = None) -> None:
+    def offload(self) -> None:
         """Release the servers' GPU memory for a colocated trainer, after any replacement on those GPUs has started."""
         with self._changed:
             for supervisor in self._supervisors.values():
-                supervisor.set_memory(supervisor.memory - frozenset(tags or ALL_MEMORY), offloaded=True)
+                supervisor.set_memory(frozenset(), offloaded=True)
         self._wait(lambda: all(supervisor.memory_settled for supervisor in self._supervisors.values()), self._limit_s)
         finish_generation_checks(_OBSERVE_S)
-        self._call_colocated(self._supervisors.values(), "release_memory_occupation", tags)
+        self._call_colocated(self._supervisors.values(), "release_memory_occupation", None)
 
     def onload(self, tags: Sequence[str] | None = None) -> None:
         """Let the colocated servers allocate their GPU memory again after the trainer has used the GPUs."""
@@ -338,9 +339,10 @@ class ServerService:
     def _holds(self, supervisor: ServerSupervisor) -> bool:
         return not (self.stopped.is_set() or self._rescue_failure) and (self._rescuing or supervisor in self._holding)
 
-    # For the driver; see `ServerControl`
+    # For the driver
 
     def roster(self) -> list[RolloutServer]:
+        """Return all servers of the policy, including those that are out of service."""
         if (model := self._model) is None or self.policy is None:
             return []
         with self._changed:
@@ -351,6 +353,7 @@ class ServerService:
         return [RolloutServer(number, *row) for number, row in enumerate(rows)]
 
     def report(self, received: int) -> ServerReport:
+        """Return the servers' state, and the log entries that follow the first `received` ones."""
         with self._changed:
             if self.policy is None:
                 return ServerReport()
@@ -361,16 +364,26 @@ class ServerService:
             return ServerReport(list(self._log), incomplete, self._needs_trainer())
 
     def follow_hardware(self, places: Mapping[int, ServerSlots]) -> None:
+        """Tell the supervisor on which GPUs each server should run, by server number."""
         with self._changed:
             if self.policy is not None and self.policy.servers:
                 self.policy.follow_hardware(places)
 
     def drop(self, number: int, cause: str) -> None:
+        """Stop a server that has failed a call, so that it is restarted."""
         if self.policy is not None:
             server = self.policy.servers[number]
             self._drop(self.policy, server, server.process, cause)
 
     def prepare_update(self, rollout_id: int, wait_for_all: bool) -> None:
+        """Remove the dead servers from the roster, and add the replacements that are ready.
+
+        Call this before each attempt at a weight update. With `wait_for_all`, it waits for the replacements even if
+        another server is alive.
+
+        Raises:
+            NoLiveEngines: No server is alive, and none comes back.
+        """
         if (policy := self.policy) is None:
             return
         with self._changed:
@@ -385,6 +398,7 @@ class ServerService:
             raise self.loss(policy.failure or f"no rollout server came back within {self._limit_s:g} s")
 
     def end_update(self, version: int) -> None:
+        """Report that all servers in service hold weight `version`. Replacement servers then start to get requests."""
         if (policy := self.policy) is not None:
             with self._changed:
                 policy.end_update(version)
@@ -395,6 +409,10 @@ class ServerService:
         return self.policy is not None and self.policy.needs_trainer and self._generations > 0
 
     def begin_rescue(self) -> bool:
+        """Begin an emergency weight update, and return True, if generation is still waiting for a trainer's weights.
+
+        The current rollout or evaluation then does not return until `end_rescue` is called.
+        """
         with self._changed:
             if self.policy is None or not self._needs_trainer():
                 return False
@@ -411,6 +429,7 @@ class ServerService:
             self.policy.set_memory(memory, offloaded=False)
 
     def end_rescue(self, failure: str) -> None:
+        """End an emergency weight update. Generation continues if `failure` is "", and otherwise fails with that cause."""
         try:
             if view(self._args).offload_rollout and self.policy and not failure:
                 self._call_colocated([self.policy], "resume_memory_occupation", ["kv_cache", "cuda_graph"])
