@@ -123,11 +123,8 @@ class MilesCells(FrameworkCells):
             self._sender = sender = self._sender if self._sender in live else live[0]
             # A negative position is on no server's GPUs.
             positions = {cell: -1 - cell.index if self._has_left_home(cell.index) else cell.index for cell in live}
-            pairing, counts, offsets = (
-                Pairing(self.size, self.args.colocate),
-                engines.engine_gpu_counts,
-                engines.engine_gpu_offsets,
-            )
+            pairing = Pairing(self.size, self.args.colocate)
+            counts, offsets = engines.engine_gpu_counts, engines.engine_gpu_offsets
             pairs = pairing.pairs(list(positions.values()), counts, offsets, adopters=[positions[sender]])
             assigned = {
                 cell: _select(engines, {i: pairing.offset(position, counts[i], offsets[i]) for i in pairs[position]})

@@ -37,12 +37,9 @@ def use_restoring_ranks(args: Namespace) -> None:
     """Make Miles start the train actor of `offloading.py` in place of its own."""
 
     def restoring(spec: Any) -> object:
-        is_usual_actor = spec.worker_class.endswith(".MegatronTrainRayActor")
-        return (
-            spec.model_copy(update={"worker_class": f"{__package__}.offloading.RestoringRank"})
-            if is_usual_actor
-            else spec
-        )
+        if not spec.worker_class.endswith(".MegatronTrainRayActor"):
+            return spec
+        return spec.model_copy(update={"worker_class": f"{__package__}.offloading.RestoringRank"})
 
     change_specs(MilesTargets.create_ranks, restoring, "Restore the weights in each wake-up.")
 

@@ -53,7 +53,7 @@ def flattened_config(config: Any) -> dict[str, Any]:
     """Return the fields of one of Miles' configurations beside Megatron's options, with a hook's path in its place."""
     fields = dict(config)
     megatron = fields["raw_megatron"].base_args if "raw_megatron" in fields else {}
-    return megatron | {name: getattr(v, "path", v) if isinstance(v, CustomFunctionConfig) else v for name, v in config}
+    return megatron | {name: v.path if isinstance(v, CustomFunctionConfig) else v for name, v in config}
 
 
 def plain(args: Namespace) -> dict[str, Any]:
@@ -114,7 +114,6 @@ def _call_script_hook(given: Any, before: Iterable[object] = (), after: Iterable
 
 
 def options_of_rank() -> Namespace:
-    """Return `rank_options`."""
     return rank_options
 
 

@@ -50,20 +50,6 @@ def install(rank: FrameworkRank) -> None:
         rank.add_metrics([pairs])
         return original(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)
 
-    hooks.install(rank)
-    read_shards(rank)
-    patch(train_metric_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
-    patch(
-        distributed_utils,
-        "dist",
-        hooks.OverCells(rank, metrics=False),
-        reason="Advantages are whitened over all cells.",
-    )
-
-
-def read_shards(rank: FrameworkRank) -> None:
-    """Let slime's `process_rollout_data` accept one `Shard` per data-parallel rank."""
-
     @SlimeTargets.process_rollout_data.wrapper()
     def process_shard(original: Original, rollout_data_ref: Sequence[Any], dp_rank: int, dp_size: int) -> Any:
         """Let each rank fetch its own samples from the object store."""
@@ -74,6 +60,15 @@ def read_shards(rank: FrameworkRank) -> None:
             header, columns = shard.load(rank.timeouts.progress_s)
             rollout_data_ref = [SimpleNamespace(inner=ray.put(header))] * len(rollout_data_ref)
         return original(rollout_data_ref, dp_rank, dp_size) | columns
+
+    hooks.install(rank)
+    patch(train_metric_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
+    patch(
+        distributed_utils,
+        "dist",
+        hooks.OverCells(rank, metrics=False),
+        reason="Advantages are whitened over all cells.",
+    )
 
 
 class SlimeRank(FrameworkRank):
@@ -111,7 +106,7 @@ class SlimeRank(FrameworkRank):
 
     def _get_rollout_data(self, *arguments: object) -> Batch:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
-        self.rows = data.get("partition", self.rows)  # Otherwise `read_shards` has noted it.
+        self.rows = data.get("partition", self.rows)  # Otherwise `process_shard` has noted it.
         return without_filler_reward(data)
 
     def new_backups(self, weights: Callable[[], object]) -> Any:

@@ -68,12 +68,7 @@ def _spawn(words: Sequence[str], variables: Mapping[str, str]) -> tuple[subproce
 
 
 class StandbyServer:
-    """The warm spare of a server. It exits with this process.
-
-    Args:
-        args: The framework's options.
-        ranks: The number of ranks on this node.
-    """
+    """The warm spare of a server that has `ranks` ranks on this node. It exits with this process."""
 
     def __init__(self, args: Namespace, ranks: int) -> None:
         command = server_command(args)
@@ -222,7 +217,6 @@ class ServerActor:
         return address, port
 
     def arm_fault(self, moment: str, how: str) -> None:
-        """Arm an injected fault in the server."""
         self.process.arm_fault(moment, how)
 
     def call_server(self, command: str, deadline_s: float, **arguments: object) -> Any:

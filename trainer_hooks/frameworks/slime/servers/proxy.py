@@ -33,9 +33,8 @@ def check_proxy() -> None:
     if not nodes:
         return
     proxy_url = os.environ[variable]
-    proxy = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}").netloc.rpartition("@")[
-        2
-    ]  # Without its password.
+    location = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}").netloc
+    proxy = location.rpartition("@")[2]  # Without its password.
     problem = f"the framework calls its servers on {', '.join(nodes)} through the proxy {proxy} (${variable})"
     remedy = "Add the addresses of all nodes to $no_proxy wherever Ray starts."
     if ray.util.get_node_ip_address() in nodes and refuses(f"http://{proxy}"):
