@@ -81,7 +81,7 @@ class SlimeAdapter(Adapter):
         return [parser]
 
     def submit(self, options: str) -> None:
-        submit_by_shell(options)
+        submit_by_shell(self.targets.exec_command, options)
 
     def role_options(self, args: Namespace, role: str) -> Namespace:
         if not view(args).megatron_config_path:

@@ -17,13 +17,13 @@ from trainer_hooks.frameworks.seam.targets import Target
 from trainer_hooks.frameworks.slime.targets import SlimeTargets
 
 
-def submit_by_shell(options: str) -> None:
+def submit_by_shell(target: Target, options: str) -> None:
     """Patch the function that a launch script uses for `ray job submit`, so that the job runs our launcher.
 
     `options` go before the job's script.
     """
 
-    @SlimeTargets.exec_command.wrapper()
+    @target.wrapper()
     def exec_command(original: Original, command: str, *given: object, **named: object) -> Any:
         """Make launch scripts submit our launcher."""
         if SUBMIT in command:
