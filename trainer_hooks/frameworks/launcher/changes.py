@@ -20,8 +20,8 @@ from trainer_hooks.frameworks.checkpoints.refusals import new_directories
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.resume import Start
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.launcher.command_line import options_in
 from trainer_hooks.frameworks.options.path_options import DUMPS, STAGING
+from trainer_hooks.frameworks.rollouts.run_settings import by_name
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_optimizer
@@ -91,7 +91,7 @@ def _comparable(role: str, args: Namespace, rollout: int) -> tuple[Mapping[str, 
     if recorded := Settings(options).parsed_options.get(role):
         return recorded, present
     # Without a record, there are only the options as the ranks have left them. They have derived many that were not given.
-    given = {flag for flag, _ in options_in(sys.argv[1:])} - _described(dict.fromkeys(_REPLACED.split())).keys()
+    given = by_name(sys.argv[1:]).keys() - _described(dict.fromkeys(_REPLACED.split())).keys()
     saved = {flag: text for flag, text in _described(vars(options)).items() if flag in given}
     return (
         (saved | describe_optimizer(options), {**present} | describe_optimizer(args)) if role == "actor" else ({}, {})

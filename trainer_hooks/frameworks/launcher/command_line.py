@@ -5,20 +5,10 @@ The user's options go to the end of the command line, where argparse lets them w
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
-from typing import NamedTuple
 
 #: The words before the script's name in this process's command.
 typed_words: list[str] = []
-
-
-class Option(NamedTuple):
-    flag: str
-    values: list[str]
-
-    def __str__(self) -> str:
-        return shlex.join([self.flag, *self.values])
 
 
 def split_at_script(argv: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -26,15 +16,3 @@ def split_at_script(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     scripts = (place for place, word in enumerate(argv) if word.endswith(".py") and not word.startswith("-"))
     place = next(scripts, len(argv))
     return list(argv[:place]), list(argv[place:])
-
-
-def options_in(words: Sequence[str]) -> list[Option]:
-    """Group the words of a command line into options, in their order."""
-    options = [Option("", [])]
-    for word in words:
-        if word.startswith("--"):
-            flag, has_value, value = word.partition("=")
-            options.append(Option(flag, [value] * len(has_value)))
-        else:
-            options[-1].values.append(word)
-    return options[1:]

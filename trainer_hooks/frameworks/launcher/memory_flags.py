@@ -16,10 +16,11 @@ from trainer_hooks.frameworks.checkpoints.log_replay import readable_events
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.memory_tuning import MemoryTuning
-from trainer_hooks.frameworks.launcher.command_line import options_in, typed_words
+from trainer_hooks.frameworks.launcher.command_line import typed_words
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.trainer_memory import KEEP_ACTIVATIONS, STAY_ON_GPU, TUNE_MEMORY, faster_flags
 from trainer_hooks.frameworks.restart.launches import runs_as_command
+from trainer_hooks.frameworks.rollouts.run_settings import by_name
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings, load_function
@@ -56,7 +57,7 @@ def apply_tuning(args: Namespace, parsed: object, read: Read) -> tuple[Namespace
     trains = args.num_trainer_cells and not options.debug_rollout_only and options.num_rollout != 0
     if not trains or (args.dry_run and not args.tune_memory):
         return args, parsed, ""
-    typed = dict(options_in(typed_words))
+    typed = by_name(typed_words)
     refused = [flag for flag in faster_flags(args) if _CONTRARY[flag] in typed or not _is_accepted(read, flag)]
     Settings(args).refused_flags = tuple(refused)
     if not args.tune_memory:

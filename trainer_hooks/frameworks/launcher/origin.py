@@ -16,9 +16,10 @@ from trainer_hooks.frameworks.checkpoints.identity import identity_in, loaded_ro
 from trainer_hooks.frameworks.checkpoints.load_options import given, holds_model, initial_load, resumes_itself
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.resume import Start, has_lost_position
-from trainer_hooks.frameworks.launcher.command_line import options_in, typed_words
+from trainer_hooks.frameworks.launcher.command_line import typed_words
 from trainer_hooks.frameworks.launcher.run_dir import last, writable
 from trainer_hooks.frameworks.options.args import RUN_DIR
+from trainer_hooks.frameworks.rollouts.run_settings import by_name
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
@@ -32,7 +33,7 @@ _OTHER_ORIGINS = ("--load", "--ckpt-step", "--start-rollout-id", "--finetune", "
 
 def parse_with_origin[T](parse: Callable[[], T]) -> T:
     """Call `parse`, which is the framework's parser, with what the launch begins with in place of an empty --load."""
-    typed, branch = dict(options_in(typed_words)), {}
+    typed, branch = by_name(typed_words), {}
     if checkpoint := _named_checkpoint(typed):
         branch = {role: (_loadable(role, folder), checkpoint.rollout) for role, folder in checkpoint.folders.items()}
 
@@ -99,7 +100,7 @@ def _needed_load() -> str:
     """Return the --load that must hold a model: any but a --save, and the script's only one while that is empty."""
     *earlier, load = given("--load")[: -1 if given(RUN_DIR) else None] or [""]
     has_other_files = os.path.isdir(load) and os.listdir(load) and not Path(load, "config.json").exists()
-    is_meant = "--load" in dict(options_in(typed_words)) or earlier or has_other_files
+    is_meant = "--load" in by_name(typed_words) or earlier or has_other_files
     return load if is_meant and not resumes_itself(load) else ""
 
 

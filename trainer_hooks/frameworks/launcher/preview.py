@@ -19,9 +19,10 @@ from typing import Any, NoReturn
 
 from megatron_rollout.config.flags import ConfigError, raise_if
 from megatron_rollout.patches import Original, patched, wrapper_of
-from trainer_hooks.frameworks.launcher.command_line import options_in, split_at_script
+from trainer_hooks.frameworks.launcher.command_line import split_at_script
 from trainer_hooks.frameworks.launcher.usage import SUBMIT
 from trainer_hooks.frameworks.options.path_options import READ, listed_name
+from trainer_hooks.frameworks.rollouts.run_settings import by_name
 from trainer_hooks.runs.live_runs import describe, live_runs
 
 #: A script that has skipped this many commands and pauses waits for something that a preview never does.
@@ -146,7 +147,7 @@ def _read_job(submission: str) -> tuple[list[str], dict[str, str]]:
         raise ConfigError(
             ["a dry run cannot read the job's command; remove its pipes, redirections and further commands"]
         )
-    (runtime,) = dict(options_in(words[: words.index("--")])).get("--runtime-env-json", ["{}"])
+    (runtime,) = by_name(words[: words.index("--")]).get("--runtime-env-json", ["{}"])
     return [sys.executable, *command[1:]], json.loads(runtime).get("env_vars", {})
 
 
@@ -154,7 +155,7 @@ def _run_job(command: list[str], variables: dict[str, str]) -> int:
     typed, scripts = split_at_script(command[3:])
     missing = [
         f"{flag} {value}"
-        for flag, values in dict(options_in([*scripts, *typed])).items()
+        for flag, values in by_name([*scripts, *typed]).items()
         if listed_name(flag[2:].replace("-", "_")) in READ - {"load", "critic_load"}  # A run may start without these.
         for value in values
         if value.startswith(("/", "./")) and not os.path.exists(value.partition("@[")[0])

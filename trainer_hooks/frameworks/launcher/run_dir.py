@@ -10,6 +10,7 @@ import argparse
 import atexit
 import hashlib
 import os
+import shlex
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -20,12 +21,13 @@ from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.load_options import NAMES, given, is_converted
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
-from trainer_hooks.frameworks.launcher.command_line import Option, options_in, typed_words
+from trainer_hooks.frameworks.launcher.command_line import typed_words
 from trainer_hooks.frameworks.launcher.evaluation import evaluation_directory
 from trainer_hooks.frameworks.launcher.override_files import OverrideFile, read_yaml
 from trainer_hooks.frameworks.options.args import RUN_DIR
 from trainer_hooks.frameworks.options.path_options import DUMPS, STAGING, listed_name, moved
 from trainer_hooks.frameworks.options.rules import CELLS
+from trainer_hooks.frameworks.rollouts.run_settings import by_name
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.runs.directory import LOG, checkpoints_in
 from trainer_hooks.runs.folders import critic_directory, holds_checkpoints, is_same_directory, tracked
@@ -47,7 +49,7 @@ def expand_command_line() -> None:
     """
     if sys.argv == _expanded:
         return
-    typed = dict(options_in(typed_words))
+    typed = by_name(typed_words)
     _check_files(typed)
     if given(RUN_DIR):
         added = [*_checkpoint_options(last(RUN_DIR), typed), *_output_options(last(RUN_DIR), typed)]
@@ -63,7 +65,7 @@ def _check_files(typed: dict[str, list[str]]) -> None:
     for path in filter(os.path.isfile, given("--megatron-config-path")[-1:]):
         files[path] = {*dict(OverrideFile(path).overrides).get("actor", ())} - {"load", "save"}
     raise_if(
-        f"{Option(flag, values)} would be replaced by `{name}` in {path}. Change it in that file, or remove it there"
+        f"{shlex.join([flag, *values])} would be replaced by `{name}` in {path}. Change it in that file, or remove it there"
         for flag, values in typed.items()
         for path, names in files.items()
         if (name := flag.removeprefix("--").replace("-", "_")) in names
@@ -137,7 +139,7 @@ def _output_options(directory: str, typed: dict[str, list[str]]) -> Iterator[str
         )
     only_evaluates = last("--num-rollout") == "0"
     home = os.path.realpath(evaluation_directory(directory) if only_evaluates else directory)
-    for flag, values in dict(options_in(sys.argv[1:])).items():
+    for flag, values in by_name(sys.argv[1:]).items():
         name, path = listed_name(flag[2:].replace("-", "_")), "".join(values[:1])
         if flag in typed or not path:
             continue
