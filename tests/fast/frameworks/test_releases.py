@@ -17,7 +17,6 @@ from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed
-from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import digest
 from trainer_hooks.frameworks.seam.adapter import frameworks, installed_adapter
 from trainer_hooks.frameworks.seam.targets import Feature, Target
@@ -28,7 +27,7 @@ def tree(directory, **modules):
         file = directory.joinpath("slime", *module.split("__")).with_suffix(".py")
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(textwrap.dedent(text))
-    return Source(directory / "slime")
+    return directory / "slime"
 
 
 @pytest.fixture
@@ -164,7 +163,7 @@ def installed(monkeypatch):
     """Return a function that describes a tree which has what --lean-steps needs, and nothing else."""
 
     def installed(source, **refusals):
-        monkeypatch.setitem(sys.modules, "slime", SimpleNamespace(__path__=[str(source.package)]))
+        monkeypatch.setitem(sys.modules, "slime", SimpleNamespace(__path__=[str(source)]))
         lacking = Target("slime.ray", "RayTrainGroup.create", *set(Feature) - {Feature.LEAN_STEPS})
         refused = {Feature[name]: reason for name, reason in refusals.items()}
         return Installed(faked(SLIME, targets=table(lacking=lacking), refusals=refused))

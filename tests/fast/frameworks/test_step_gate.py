@@ -17,7 +17,6 @@ from trainer_hooks.frameworks.launcher import step_gate
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions, refuse_unread_code, unread_code
 from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.releases import training_step
-from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.restart import relaunch
 from trainer_hooks.frameworks.seam.settings import Settings
 
@@ -48,7 +47,7 @@ def shipped(tmp_path, monkeypatch):
     (package := tmp_path / "shipped_plugins").mkdir()
     (package / "layers.py").write_text("from . import attention\n")
     (package / "attention.py").write_text("raise ImportError\n")
-    files = {file: training_step.digest(Source(package), file) for file in ("layers.py", "attention.py")}
+    files = {file: training_step.digest(package, file) for file in ("layers.py", "attention.py")}
     versions = {"older": dict.fromkeys(files, "0"), "tested": files}
     monkeypatch.setattr(training_step, "KNOWN_FUNCTIONS", tmp_path / "functions.json")
     record = dict.fromkeys(("shipped_plugins.layers.spec", "shipped_plugins.layers.weights"), versions)

@@ -10,7 +10,6 @@ import pytest
 from framework_modules import framework_module
 from slime_forks import CHANGES, copy_of, insert, make_fork
 
-from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import differing_files
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(1600)]
@@ -44,7 +43,7 @@ def run_cases(tree, cases):
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_the_changed_file_is_named(change, tmp_path):
-    assert differing_files(Source(make_fork(PACKAGE, tmp_path, change))) == [f"slime/{CHANGES[change][0]}"]
+    assert differing_files(make_fork(PACKAGE, tmp_path, change)) == [f"slime/{CHANGES[change][0]}"]
 
 
 def test_a_change_in_what_the_loss_imports_is_named(tmp_path):
@@ -54,7 +53,7 @@ def test_a_change_in_what_the_loss_imports_is_named(tmp_path):
         "    ratio = (-ppo_kl).exp()\n    pg_losses1",
         "    advantages = advantages + 0.1\n",
     )
-    assert differing_files(Source(fork)) == ["slime/utils/ppo_utils.py"]
+    assert differing_files(fork) == ["slime/utils/ppo_utils.py"]
 
 
 def test_comments_rewards_and_rollout_functions_are_not_part_of_the_step(tmp_path):
@@ -62,7 +61,7 @@ def test_comments_rewards_and_rollout_functions_are_not_part_of_the_step(tmp_pat
     insert(fork / "backends/megatron_utils/loss.py", "    if args.use_opsm:\n        pg_loss =", "\n    # A comment.\n")
     insert(fork / "rollout/rm_hub/__init__.py", "async def async_rm(", "BONUS = 1\n\n\n")
     insert(fork / "rollout/sglang_rollout.py", "async def generate(", "RETRIES = 1\n\n\n")
-    assert differing_files(Source(fork)) == []
+    assert differing_files(fork) == []
 
 
 @pytest.fixture(scope="module")

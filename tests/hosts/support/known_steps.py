@@ -17,8 +17,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from trainer_hooks.frameworks.releases.source import Source
-from trainer_hooks.frameworks.releases.training_step import KNOWN_FUNCTIONS, KNOWN_STEPS, digest
+from trainer_hooks.frameworks.releases.training_step import KNOWN_FUNCTIONS, KNOWN_STEPS, digest, file_of
 
 #: The modules that build the model and the micro-batches, and that run the passes. A framework has only some of them.
 PASSES = [
@@ -71,44 +70,45 @@ FUNCTIONS = {
 }
 
 
-def imports(source: Source, module: str) -> set[str]:
+def imports(package: Path, module: str) -> set[str]:
     """Return the modules of the same package that `module` imports, also inside functions."""
     names = set()
-    for node in ast.walk(source.parse(source.file_of(module))):
+    for node in ast.walk(ast.parse(file_of(package, module).read_bytes())):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            parent = module if source.file_of(module).name == "__init__.py" else module.rpartition(".")[0]
+            parent = module if file_of(package, module).name == "__init__.py" else module.rpartition(".")[0]
             owner = importlib.util.resolve_name("." * node.level + (node.module or ""), parent)
             names |= {owner, *(f"{owner}.{alias.name}" for alias in node.names)}
-    return {name for name in names if name.partition(".")[0] == source.package.name and source.file_of(name)}
+    return {name for name in names if name.partition(".")[0] == package.name and file_of(package, name)}
 
 
 def step_of(package: Path) -> dict[str, str]:
     """Return the digest of each file of a framework's training step."""
-    source = Source(package)
     passes, modules = ({f"{package.name}.{name}" for name in names} for names in (PASSES, LOSSES))
-    modules = set(filter(source.file_of, modules))
-    while added := {name for module in modules if ".backends." in module for name in imports(source, module)} - modules:
+    modules = {module for module in modules if file_of(package, module)}
+    while (
+        added := {name for module in modules if ".backends." in module for name in imports(package, module)} - modules
+    ):
         modules |= added
-    files = sorted(str(file.relative_to(package)) for module in passes | modules if (file := source.file_of(module)))
-    return {file: digest(source, file) for file in files}
+    files = sorted(str(file.relative_to(package)) for module in passes | modules if (file := file_of(package, module)))
+    return {file: digest(package, file) for file in files}
 
 
 def is_shipped(tree: Path, function: str) -> bool:
     """Return whether the tree has a module that names this function."""
     module, _, name = function.rpartition(".")
-    file = Source(tree / module.partition(".")[0]).file_of(module)
+    file = file_of(tree / module.partition(".")[0], module)
     return bool(file) and name in file.read_text()
 
 
 def files_of(tree: Path, function: str) -> dict[str, str]:
     """Return the digests of a function's module and of what it imports from its package."""
-    source, modules = Source(tree / function.partition(".")[0]), {function.rpartition(".")[0]}
-    while added := {name for module in modules for name in imports(source, module)} - modules:
+    package, modules = tree / function.partition(".")[0], {function.rpartition(".")[0]}
+    while added := {name for module in modules for name in imports(package, module)} - modules:
         modules |= added
-    files = sorted(str(source.file_of(module).relative_to(source.package)) for module in modules)
-    return {file: digest(source, file) for file in files}
+    files = sorted(str(file_of(package, module).relative_to(package)) for module in modules)
+    return {file: digest(package, file) for file in files}
 
 
 def trees_in(checkout: Path, revisions: list[str], name: str):

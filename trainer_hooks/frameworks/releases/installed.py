@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
-from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import differing_files
 from trainer_hooks.frameworks.seam.adapter import Adapter
 from trainer_hooks.frameworks.seam.targets import Feature
@@ -61,7 +60,7 @@ class Installed:
     @functools.cached_property
     def unread_files(self) -> list[str]:
         """The files in which the training step differs from the nearest one that the rules on omitted work cover."""
-        return [] if self._package is None else differing_files(Source(self._package))
+        return [] if self._package is None else differing_files(self._package)
 
     @property
     def foreign_scripts(self) -> list[str]:

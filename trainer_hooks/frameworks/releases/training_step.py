@@ -13,38 +13,43 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-from trainer_hooks.frameworks.releases.source import Source
-
 KNOWN_STEPS = Path(__file__).with_name("known_steps.json")
 KNOWN_FUNCTIONS = Path(__file__).with_name("known_functions.json")
 
 
-def digest(source: Source, file: str) -> str:
+def file_of(package: Path, module: str) -> Path | None:
+    """Return the file of a module in the folder `package`, or None if it has none."""
+    path = package.parent.joinpath(*module.split("."))
+    return next((file for file in (path / "__init__.py", path.with_suffix(".py")) if file.is_file()), None)
+
+
+def digest(package: Path, file: str) -> str:
     """Return a digest of a file's code, or "" if it is missing. Comments, docstrings and layout do not change it."""
-    path = source.package / file
+    path = package / file
     if not path.is_file():
         return ""
-    return hashlib.sha256("\n".join(_tokens(source.parse(path))).encode()).hexdigest()[:12]
+    return hashlib.sha256("\n".join(_tokens(ast.parse(path.read_bytes(), str(path)))).encode()).hexdigest()[:12]
 
 
-def differing_files(source: Source) -> list[str]:
+def differing_files(package: Path) -> list[str]:
     """Return the files in which the framework's training step differs from the nearest known one."""
-    steps: list[dict[str, str]] = list(json.loads(KNOWN_STEPS.read_text())[source.package.name].values())
-    digests = {file: digest(source, file) for file in {file for step in steps for file in step}}
+    steps: list[dict[str, str]] = list(json.loads(KNOWN_STEPS.read_text())[package.name].values())
+    digests = {file: digest(package, file) for file in {file for step in steps for file in step}}
     nearest = min(([file for file in step if digests[file] != step[file]] for step in steps), key=len)
-    return [f"{source.package.name}/{file}" for file in nearest]
+    return [f"{package.name}/{file}" for file in nearest]
 
 
 def is_known_function(path: str) -> bool:
     """Return whether we have read the function that this process would import as `path`. This imports nothing."""
     versions: dict[str, dict[str, str]] = json.loads(KNOWN_FUNCTIONS.read_text()).get(path, {})
     module = path.rpartition(".")[0]
-    if not versions or (package := importlib.util.find_spec(module.partition(".")[0])) is None:
+    if not versions or (spec := importlib.util.find_spec(module.partition(".")[0])) is None:
         return False
     # `examples` is a namespace package, which can have several folders.
-    for source in (Source(Path(folder)) for folder in package.submodule_search_locations or ()):
-        if source.file_of(module):
-            return any(all(digest(source, file) == files[file] for file in files) for files in versions.values())
+    for package in map(Path, spec.submodule_search_locations or ()):
+        if file_of(package, module):
+            digests = {file: digest(package, file) for file in set().union(*versions.values())}
+            return any(files.items() <= digests.items() for files in versions.values())
     return False
 
 
