@@ -27,8 +27,6 @@ class RestartState:
 
     # `prepare_resume` sets the next fields when a launch begins.
     output_dir: str = ""
-    #: The launch's `Settings.checkpoint_identity`, by which the event log names it.
-    driver: str = ""
     #: A digest of the weights that the launch began with, or "" if it resumed from a checkpoint.
     initial_weights: str = ""
 

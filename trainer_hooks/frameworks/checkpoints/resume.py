@@ -8,7 +8,7 @@ import os
 import uuid
 from argparse import Namespace
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
@@ -243,9 +243,8 @@ def prepare_resume(args: Namespace, announce: Callable[[Start], object] = lambda
         ConfigError: The run is still active, or `choose_start` or `note_start` refuses the launch.
     """
     settings, log = Settings(args), Path(args.output_dir, LOG)
-    settings.checkpoint_identity = driver = uuid.uuid4().hex[:12]
+    settings.checkpoint_identity = uuid.uuid4().hex[:12]
     settings.options_digest = options_digest()
-    replace(RestartState.current(), driver=driver).make_current()
     roles = options_by_role(args)
     saving_roles = [role_args for role_args in roles.values() if view(role_args).save]
     settings.save_directories = tuple(os.path.abspath(view(role_args).save) for role_args in saving_roles)

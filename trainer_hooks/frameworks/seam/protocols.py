@@ -50,8 +50,6 @@ class WeightBackups(Protocol):
 
     def restore(self, tag: str) -> None: ...
 
-    def copy(self, *, src_tag: str, dst_tag: str) -> None: ...
-
 
 class DataIterator(Protocol):
     """Yields a rank's micro-batches, starting with number `offset`."""
