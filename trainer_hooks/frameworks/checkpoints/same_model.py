@@ -14,7 +14,7 @@ from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout, saved_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices, new_directories
 from trainer_hooks.frameworks.checkpoints.roles import paired_checkpoints
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.runs.folders import is_same_directory, tracker_of
 
@@ -44,7 +44,7 @@ def config_settings(model: Mapping[str, Any]) -> dict[str, Any]:
 
 def _model_options(args: Namespace) -> dict[str, Any]:
     options = view(args)  # These may be a checkpoint's, from another release of Megatron.
-    values = {"--" + name.replace("_", "-"): options[name] for name in _MODEL_OPTIONS.split() if name in options}
+    values = {as_flag(name): options[name] for name in _MODEL_OPTIONS.split() if name in options}
     return {flag: value for flag, value in values.items() if value is not None}
 
 

@@ -23,7 +23,7 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.options.path_options import DUMPS, STAGING
 from trainer_hooks.frameworks.rollouts.run_settings import by_name
 from trainer_hooks.frameworks.seam.adapter import adapter
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, describe_optimizer
 
 #: Other lines of the plan say what a launch loads and where it saves. The roles' file counts through their options.
@@ -51,7 +51,7 @@ def _described(options: Mapping[str, Any]) -> dict[str, str]:
     if not options.get("use_critic"):  # A framework may derive the critic's options from the actor's.
         ignored |= {name for name in options if name.startswith("critic_")}
     compared = without_credentials({name: value for name, value in options.items() if name not in ignored})
-    by_flag = {f"--{name.replace('_', '-')}": str(value) for name, value in compared.items() if _is_plain(value)}
+    by_flag = {as_flag(name): str(value) for name, value in compared.items() if _is_plain(value)}
     # The plugin's own functions are no choice of the user, and have other paths in other releases.
     by_flag = {flag: text for flag, text in by_flag.items() if not text.startswith("trainer_hooks.frameworks.")}
     return without_credentials(by_flag)  # A save does that to the record too, in which even "None" is a value.

@@ -22,7 +22,7 @@ from trainer_hooks.frameworks.options.trainer_memory import KEEP_ACTIVATIONS, ST
 from trainer_hooks.frameworks.restart.launches import runs_as_command
 from trainer_hooks.frameworks.rollouts.run_settings import by_name
 from trainer_hooks.frameworks.seam.adapter import adapter
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 from trainer_hooks.frameworks.seam.settings import Settings, load_function
 
 #: The option with which the user has decided against each flag.
@@ -107,7 +107,7 @@ def _why_no_tuning(args: Namespace) -> str:
     if not has_stock_data_source(args):
         unbounded.append("data_source_path")
     if unbounded:
-        return f"the length of a micro-batch has no known bound with --{unbounded[0].replace('_', '-')}"
+        return f"the length of a micro-batch has no known bound with {as_flag(unbounded[0])}"
     return "" if options.rollout_max_response_len else "the script has no --rollout-max-response-len"
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from megatron_rollout import __version__
+from trainer_hooks.events.ledger import plural
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.resume import Start
@@ -18,7 +19,7 @@ from trainer_hooks.frameworks.launcher.changes import changed_options, check_fin
 from trainer_hooks.frameworks.launcher.memory_estimate import describe_memory
 from trainer_hooks.frameworks.launcher.next_rate import next_rate
 from trainer_hooks.frameworks.launcher.origin import check_origin
-from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
+from trainer_hooks.frameworks.options.args import RUN_DIR, trains_in_cells, wants_megatron
 from trainer_hooks.frameworks.options.lean_steps import (
     describe,
     describe_framework,
@@ -55,7 +56,7 @@ class Plan:
         """Record what the launch loads, which `describe` needs. Raise ConfigError if the command cannot have meant that."""
         check_origin(args, start)
         self._start, self._changes, self._rate, self._data = start, [], "", ""
-        if _has_cells(args):
+        if trains_in_cells(args):
             self._changes, self._rate = changed_options(start.roles), next_rate(start)
             check_finished(args, start, self._changes)
             if data_change := check_prompt_data(args, start):
@@ -73,7 +74,7 @@ class Plan:
         return "\n".join([f"The plan of this launch, with megatron-rollout {__version__} and {self.version}:", *lines])
 
     def _rows(self, args: Namespace, start: Start) -> Iterator[tuple[str, str]]:
-        has_cells = _has_cells(args)
+        has_cells = trains_in_cells(args)
         yield "Run", _run(args, start, has_cells)
         yield "Loads", "; for the critic, ".join(map(_loads, start.roles.values()))
         if changes := ". ".join(filter(None, (", ".join(self._changes), self._data))):
@@ -113,10 +114,6 @@ class Plan:
             yield "Their metrics", metrics
 
 
-def _has_cells(args: Namespace) -> bool:
-    return args.num_trainer_cells is not None and not view(args).debug_rollout_only
-
-
 def _feature(why_off: str) -> str:
     return f"off, because {why_off}" if why_off else ""
 
@@ -152,7 +149,7 @@ def _trains(args: Namespace, start: Start, has_cells: bool) -> str:
     text = f"rollouts {start.first_rollout} {end}"
     if has_cells and (nodes := options.actor_num_nodes):
         cells, gpus = args.num_trainer_cells, nodes * options.actor_num_gpus_per_node
-        text += f", in {_counted(cells, 'trainer cell')} of {_counted(gpus // cells, 'GPU')}"
+        text += f", in {plural(cells, 'trainer cell')} of {plural(gpus // cells, 'GPU')}"
     return text
 
 
@@ -162,7 +159,7 @@ def _saves(args: Namespace, start: Start, has_cells: bool) -> str:
     interval = options.save_interval
     if not directories[0] or options.debug_rollout_only or options.num_rollout == 0:
         return "nothing" if directories[0] else "nothing, because the run has no --save"
-    occasions = [f"every {_counted(interval, 'rollout')}"] if interval and interval != ONLY_AT_THE_END else []
+    occasions = [f"every {plural(interval, 'rollout')}"] if interval and interval != ONLY_AT_THE_END else []
     occasions += ["after each epoch" if options.num_epoch else "after the last rollout"]
     occasions += ["at a stop or an error"] * has_cells
     without = ", without the optimizer (--no-save-optim)" if options.no_save_optim else ""
@@ -178,7 +175,7 @@ def _exports(template: str, has_cells: bool, trains_nothing: bool) -> str:
 def _recovery_interval(args: Namespace) -> str:
     if Settings(args).measures_recovery_interval:
         return "after the first rollout, and then at the interval that loses the least time, by the measured durations"
-    return f"every {_counted(args.recovery_save_interval, 'rollout')}"
+    return f"every {plural(args.recovery_save_interval, 'rollout')}"
 
 
 def _engine(args: Namespace) -> str:
@@ -189,7 +186,3 @@ def _engine(args: Namespace) -> str:
         replaced = Settings(args).replaced_transfer
         return f"{engine}. The servers get their weights by broadcast, without {replaced}" if replaced else engine
     return f"SGLang, because the command has no {ROLLOUTS}. Whoever reaches its ports can replace its weights"
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
+from trainer_hooks.frameworks.options.args import trains_in_cells
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.runs.launch_record import installed_versions, print_record_path, record_launch
@@ -47,9 +48,7 @@ def record_plan(args: Namespace, plan: str, framework_version: str) -> None:
 
 def write_run_facts(args: Namespace, framework_version: str) -> None:
     """Write `FACTS_FILE` into --scratch-dir, or into the --output-dir of cells. The run goes on if that fails."""
-    options = view(args)
-    has_cells = options.num_trainer_cells is not None and not options.debug_rollout_only
-    if not (directory := args.scratch_dir or (has_cells and options.output_dir)):
+    if not (directory := args.scratch_dir or (trains_in_cells(args) and view(args).output_dir)):
         return
     path = Path(directory, FACTS_FILE)
     with optional_file(path):

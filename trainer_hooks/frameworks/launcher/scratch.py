@@ -22,7 +22,7 @@ from trainer_hooks.frameworks.launcher.override_files import Options, OverrideFi
 from trainer_hooks.frameworks.launcher.run_dir import temporary_directory
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name, moved
 from trainer_hooks.frameworks.seam.adapter import adapter
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 from trainer_hooks.runs.folders import critic_directory, is_same_directory, tracked
 
 logger = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ def _check_custom_config(args: Namespace) -> None:
     path = view(args).custom_config_path
     config = read_yaml(path) if path else None
     if late := [name for name in ("load", "critic_load", *OVERRIDE_FILES) if name in (config or {})]:
-        flags = " and ".join(f"--{name.replace('_', '-')}" for name in late)
+        flags = " and ".join(map(as_flag, late))
         raise ConfigError([f"{FLAG} cannot follow {flags} in --custom-config-path; move that to the command line"])
 
 

@@ -13,7 +13,7 @@ from trainer_hooks.frameworks.launcher.override_files import given_options
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.seam.adapter import adapter
 from trainer_hooks.frameworks.seam.init_hooks import add_init_hook
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 from trainer_hooks.frameworks.seam.settings import Settings, roles
 from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS, makes_ngram_drafts
 from trainer_hooks.trainer.prompt_files import read_records, split_slice
@@ -68,7 +68,7 @@ def _why_routing_stays(args: Namespace, given: set[str]) -> str:
     if options.rollout_function_path not in adapter().rollout_functions:
         names.append("rollout_function_path")
     if names:
-        return f"it has --{names[0].replace('_', '-')}"
+        return f"it has {as_flag(names[0])}"
     if options.router not in (None, "sglang"):
         return "the run does not use sglang-router"
     if any(dataset.custom_generate_function_path for dataset in options.eval_datasets or ()):

@@ -20,7 +20,7 @@ from megatron_rollout.serve.sglang_variables import variable_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 from trainer_hooks.frameworks.seam.settings import SETTINGS, Settings, roles
 from trainer_hooks.frameworks.security.auth import token_of
 from trainer_hooks.samples.zero_advantages import LEAN
@@ -143,7 +143,7 @@ def _layout_problem(args: argparse.Namespace, role: str) -> str:
         return f"{server}: with --colocate an engine's size must divide the {gpus} GPUs of the trainer"
     remedies = [f"{math.ceil(gpus / (cells * smallest)) * cells * smallest} GPUs"]
     if gpus % cells == 0 and (changes := _smaller_groups(args, gpus // cells)):
-        remedies.append(" with ".join(f"--{name.replace('_', '-')} {size}" for name, size in changes.items()))
+        remedies.append(" with ".join(f"{as_flag(name)} {size}" for name, size in changes.items()))
     if counts := [count for count in range(1, cells) if gpus % (count * smallest) == 0]:
         remedies.append(f"{CELLS} {counts[-1]}")
     given = f"{gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node)"
@@ -179,6 +179,11 @@ def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
 def wants_megatron(args: argparse.Namespace) -> bool:
     """Return whether the run uses `--rollout-backend megatron`."""
     return view(args).rollout_backend == BACKEND
+
+
+def trains_in_cells(args: argparse.Namespace) -> bool:
+    """Return whether the launch starts trainer cells."""
+    return view(args).num_trainer_cells is not None and not view(args).debug_rollout_only
 
 
 def token_problems(args: argparse.Namespace) -> list[str]:

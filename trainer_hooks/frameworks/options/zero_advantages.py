@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from trainer_hooks.frameworks.options.rules import CELLS, SKIP, broken_rules
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.seam.adapter import adapter
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 from trainer_hooks.frameworks.seam.settings import Settings
 
 _HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
@@ -90,7 +90,7 @@ def trainer_functions(args: Namespace) -> dict[str, str]:
             path = replaced[name]
         is_known_model = name == "custom_model_provider_path" and path and training_step.is_known_function(str(path))
         if path and not (is_known_model or is_built_in_tis(path)):
-            functions[_flag(name)] = path
+            functions[as_flag(name)] = path
     return functions
 
 
@@ -117,8 +117,4 @@ def _coefficient_obstacles(args: Namespace) -> Iterator[Obstacle]:
     }
     for name, value in vars(args).items():
         if _LOSS_COEFFICIENT.fullmatch(name) and value and not is_off.get(name):
-            yield Obstacle(_flag(name), "that loss gives those samples a gradient; set it to 0", value)
-
-
-def _flag(name: str) -> str:
-    return "--" + name.replace("_", "-")
+            yield Obstacle(as_flag(name), "that loss gives those samples a gradient; set it to 0", value)

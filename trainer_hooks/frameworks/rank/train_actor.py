@@ -188,8 +188,7 @@ class FrameworkRank(StatefulRank):
                     resumed.enter_context(self._first_policy())
                 yield
         except GroupError:  # The attempt may have stopped while the reference model computed logprobs.
-            if self.role == "actor" and self._active_model_tag != "actor":
-                self._switch_model("actor")
+            self._use_policy()
             raise
 
     def new_backups(self, weights: Callable[[], object]) -> Any:
@@ -210,8 +209,7 @@ class FrameworkRank(StatefulRank):
             with self.old_policy():
                 yield
         except BaseException:
-            if self._active_model_tag != "actor":
-                self._switch_model("actor")
+            self._use_policy()
             backups._backups["actor"] = backups._backups["old_actor"]  # The next attempt needs the old policy too.
             raise
         finally:

@@ -278,6 +278,11 @@ def view(args: object) -> Options:
     return Options(args)
 
 
+def as_flag(name: str) -> str:
+    """Return the flag that sets an attribute of `args`."""
+    return "--" + name.replace("_", "-")
+
+
 def require_options(args: object) -> None:
     """Raise UnknownOption for the options that an actor would miss only after the GPUs are reserved."""
     if unknown := [name for name in Options.__annotations__ if name not in view(args)]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from trainer_hooks.arguments import OPTIMIZER_OPTIONS
 from trainer_hooks.frameworks.seam.adapter import adapter
-from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.seam.option_view import as_flag, view
 
 #: The attribute of `args` that holds `Settings`.
 SETTINGS = "megatron_rollout_settings"
@@ -61,7 +61,7 @@ def describe_optimizer(args: Any) -> dict[str, Any]:
         samples = options.num_rollout * options.rollout_batch_size * options.n_samples_per_prompt
         if values["lr_decay_iters"] == samples // options.global_batch_size:
             values["lr_decay_iters"] = None
-    return {f"--{name.replace('_', '-')}": value for name, value in values.items() if name not in implied}
+    return {as_flag(name): value for name, value in values.items() if name not in implied}
 
 
 class Settings:
