@@ -125,15 +125,13 @@ class RoleSaver:
     def return_to(self, rollout: int, is_new_run: bool) -> None:
         """Leave nothing in --save that is later than `rollout`, once all roles have loaded that."""
         directory = view(self._args).save
-        if (
-            not directory or view(self._args).num_rollout == 0
-        ):  # An evaluation has its own log, but --save is the run's.
+        # An evaluation has its own log, but --save is the run's.
+        if not directory or view(self._args).num_rollout == 0:
             return
         if (chosen := resumed_rollout(self._args, directory)) is not None:
             checkpoint_dirs.track(directory, chosen)
-        elif (
-            (latest := tracked(directory)) is not None and latest > rollout and not is_new_run
-        ):  # It has loaded another.
+        elif (latest := tracked(directory)) is not None and latest > rollout and not is_new_run:
+            # It has loaded another.
             if (earlier := next((number for number, _ in completed(directory) if number <= rollout), None)) is not None:
                 checkpoint_dirs.track(directory, earlier)
             else:

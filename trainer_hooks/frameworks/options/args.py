@@ -57,9 +57,9 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     lean = (
         "In nine of ten rollouts, omit the trainer's work that cannot change the gradient. Some metrics become sparse"
     )
-    option_group(parser, "Work without a gradient")(LEAN, None, lean)
-    complete = f"Compute and log everything in every rollout, also with {RUN_DIR}"
-    option_group(parser, "Work without a gradient")("--no-lean-steps", None, complete)
+    add = option_group(parser, "Work without a gradient")
+    add(LEAN, None, lean)
+    add("--no-lean-steps", None, f"Compute and log everything in every rollout, also with {RUN_DIR}")
     trust = "Allow the command's options with code that the plugin has not read. The start says what you vouch for"
     option_group(parser, "Your own code in the trainer")(TRUST_STEP, None, trust)
     for action in parser._actions:

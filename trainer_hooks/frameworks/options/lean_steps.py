@@ -119,10 +119,9 @@ def _needing_reference(args: Namespace) -> list[str]:
 
 def describe(needs: Needs) -> str:
     """Return the sentences that tell the user what lean rollouts omit, and why they keep the rest."""
-    sentences = [f"{LEAN} omits nothing in this run."]
-    if omitted_work := _listed([work.value for work in omitted(needs)]):
-        sentences = [f"{LEAN} omits {omitted_work} in {COMPLETE_EVERY - 1} of {COMPLETE_EVERY} rollouts."]
-    return " ".join(filter(None, [*sentences, describe_kept(needs)]))
+    listed = _listed([work.value for work in omitted(needs)])
+    what = f"{listed} in {COMPLETE_EVERY - 1} of {COMPLETE_EVERY} rollouts" if listed else "nothing in this run"
+    return f"{LEAN} omits {what}. {describe_kept(needs)}".rstrip()
 
 
 def describe_framework(args: Namespace) -> str:

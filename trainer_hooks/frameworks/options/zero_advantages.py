@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from argparse import Namespace
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from trainer_hooks.frameworks.options.rules import CELLS, SKIP, broken_rules
@@ -54,7 +53,20 @@ def skip_problems(args: Namespace) -> list[str]:
 
 def skip_obstacles(args: Namespace) -> list[Obstacle]:
     """Return the options that need the samples with zero advantage."""
-    return [*_rule_obstacles(args), *_hook_obstacles(args), *_coefficient_obstacles(args)]
+    obstacles = []
+    for rule in broken_rules(args, SKIP):
+        value = view(args)[rule.name] if rule.allowed else ""
+        obstacles.append(Obstacle(rule.flag, rule.remedy, getattr(value, "value", value)))  # It may be an enum.
+    for flag, path in trainer_functions(args).items():
+        obstacles.append(Obstacle(flag, "it may use those samples; leave out one of the two options", path))
+    is_off = {
+        "kl_loss_coef": not view(args).use_kl_loss,
+        "moe_aux_loss_coeff": view(args).moe_router_load_balancing_type == "none",
+    }
+    for name, value in vars(args).items():
+        if _LOSS_COEFFICIENT.fullmatch(name) and value and not is_off.get(name):
+            obstacles.append(Obstacle(as_flag(name), "that loss gives those samples a gradient; set it to 0", value))
+    return obstacles
 
 
 def model_skip_obstacles(args: Namespace, config: Any) -> list[Obstacle]:
@@ -97,24 +109,3 @@ def trainer_functions(args: Namespace) -> dict[str, str]:
 def is_built_in_tis(path: object) -> bool:
     """Return whether `path` names one of the framework's own importance weights, which only multiply a token's loss."""
     return str(path) in (f"{adapter().tis_module}.{name}_function" for name in ("vanilla_tis", "icepop"))
-
-
-def _rule_obstacles(args: Namespace) -> Iterator[Obstacle]:
-    for rule in broken_rules(args, SKIP):
-        value = view(args)[rule.name] if rule.allowed else ""
-        yield Obstacle(rule.flag, rule.remedy, getattr(value, "value", value))  # It may be an enum.
-
-
-def _hook_obstacles(args: Namespace) -> Iterator[Obstacle]:
-    for flag, path in trainer_functions(args).items():
-        yield Obstacle(flag, "it may use those samples; leave out one of the two options", path)
-
-
-def _coefficient_obstacles(args: Namespace) -> Iterator[Obstacle]:
-    is_off = {
-        "kl_loss_coef": not view(args).use_kl_loss,
-        "moe_aux_loss_coeff": view(args).moe_router_load_balancing_type == "none",
-    }
-    for name, value in vars(args).items():
-        if _LOSS_COEFFICIENT.fullmatch(name) and value and not is_off.get(name):
-            yield Obstacle(as_flag(name), "that loss gives those samples a gradient; set it to 0", value)

@@ -100,8 +100,9 @@ def record_settings(args: argparse.Namespace, parsers: Iterable[argparse.Argumen
     offloads = (
         view(args).offload_rollout or asks_to_offload or (is_colocated and "--no-offload-rollout" not in typed_options)
     )
-    if adapter().dump_omits_prefill_graphs(bool(offloads), bool(is_colocated)):
-        options = _without_prefill_graphs(args) | options
+    omits_graphs = adapter().dump_omits_prefill_graphs(bool(offloads), bool(is_colocated))
+    if omits_graphs and "sglang_cuda_graph_backend_prefill" in args:
+        options = {"--sglang-cuda-graph-backend-prefill": ["disabled"]} | options
     adapter().check_recording(args, typed_options)
     if os.path.exists(view(args).hf_checkpoint or ""):
         options["--hf-checkpoint"] = [os.path.abspath(view(args).hf_checkpoint)]
@@ -189,10 +190,3 @@ def _sets(action: argparse.Action, name: str, value: object) -> bool:
     if isinstance(action, argparse.BooleanOptionalAction):
         return value is not name.startswith("--no-")
     return action.nargs == 0 and action.const == value
-
-
-def _without_prefill_graphs(args: argparse.Namespace) -> Options:
-    """Return the option with which the framework turns off SGLang's prefill graphs where it offloads its servers."""
-    if "sglang_cuda_graph_backend_prefill" in args:
-        return {"--sglang-cuda-graph-backend-prefill": ["disabled"]}
-    return {}
