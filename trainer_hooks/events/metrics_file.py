@@ -76,11 +76,16 @@ def is_evaluation(row: Row) -> bool:
     return "eval/reward" in row
 
 
+def supersede(rows: list[Row], row: Row) -> None:
+    """Append a row to those of its kind, and drop the ones that a rollback has discarded."""
+    while rows and rows[-1]["rollout_id"] >= row["rollout_id"]:
+        rows.pop()
+    rows.append(row)
+
+
 def standing_rollouts(rows: Iterable[Row]) -> list[Row]:
     """Return the rows of trained rollouts, without those that a later row has superseded after a rollback."""
     standing: list[Row] = []
     for row in filterfalse(is_evaluation, rows):
-        while standing and standing[-1]["rollout_id"] >= row["rollout_id"]:
-            standing.pop()
-        standing.append(row)
+        supersede(standing, row)
     return standing
