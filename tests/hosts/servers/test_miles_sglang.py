@@ -1,5 +1,7 @@
 """Miles v0.2.1 under the launcher, with real SGLang servers on their own GPUs."""
 
+import re
+
 import pytest
 import sglang_servers
 from experiment import QUICK, Experiment
@@ -7,6 +9,7 @@ from framework_runs import LIMIT_S, forks, job_processes
 
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.nodes import local_nodes
+from trainer_hooks.audit import audit
 
 pytestmark = [pytest.mark.only("miles"), pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
 STOPPED = 130
@@ -27,5 +30,7 @@ def test_a_killed_cell_and_a_killed_server_are_replaced_within_the_launch(tmp_pa
             run.until_replaced(updates=3)
             run.stop()
     assert len(run.events("run_started")) == 1
-    run.check_nothing_is_lost(run.events()[-1]["saved"])
+    assert [event["rollout_id"] for event in run.events("accepted")] == list(range(run.events()[-1]["saved"] + 1))
+    (problem,) = audit(run.events()).problems  # The test itself has killed the server.
+    assert re.fullmatch(r"event \d+: server \d died \(exit\) without an injected fault", problem)
     assert max(run.metrics("train/train_rollout_logprob_abs_diff").values()) < 1e-5
