@@ -161,7 +161,8 @@ def _saves(args: Namespace, start: Start, has_cells: bool) -> str:
         return "nothing" if directories[0] else "nothing, because the run has no --save"
     occasions = [f"every {plural(interval, 'rollout')}"] if interval and interval != ONLY_AT_THE_END else []
     occasions += ["after each epoch" if options.num_epoch else "after the last rollout"]
-    occasions += ["at a stop or an error"] * has_cells
+    if has_cells:
+        occasions.append("at a stop or an error")
     without = ", without the optimizer (--no-save-optim)" if options.no_save_optim else ""
     return f"to {' and '.join(filter(None, directories))}: {', '.join(occasions)}{without}"
 

@@ -55,8 +55,10 @@ def describe_optimizer(args: Any) -> dict[str, Any]:
     options = view(args)  # These may be a checkpoint's, from another release of Megatron.
     values = {name: options[name] for name in OPTIMIZER_OPTIONS if name in options}
     implied = [name for name in values if name.startswith("critic_") and not options.use_critic]
-    implied += ["start_weight_decay", "end_weight_decay"] * (values.get("weight_decay_incr_style") == "constant")
-    implied += ["num_rollout"] * (values.get("num_rollout") is None)  # It follows from --num-epoch later.
+    if values.get("weight_decay_incr_style") == "constant":
+        implied += ["start_weight_decay", "end_weight_decay"]
+    if values.get("num_rollout") is None:  # It follows from --num-epoch later.
+        implied.append("num_rollout")
     if values.get("lr_decay_iters") and values.get("num_rollout"):  # The ranks fill in the run's number of steps.
         samples = options.num_rollout * options.rollout_batch_size * options.n_samples_per_prompt
         if values["lr_decay_iters"] == samples // options.global_batch_size:
