@@ -217,6 +217,7 @@ def _protocol() -> type[asyncio.Protocol] | Literal["h11"]:
 
         def data_received(self, data: bytes | memoryview) -> None:
             self._header_bytes += len(data)
+            self.incomplete_size = -len(data)  # uvicorn 1.0 counts too, but would accept only 64 KiB.
             super().data_received(data)
             if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
                 self.send_400_response(f"the headers have more than the {MAX_HEADER_BYTES} bytes accepted")
