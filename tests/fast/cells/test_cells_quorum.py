@@ -46,7 +46,7 @@ def test_each_vote_waits_for_its_own_decision() -> None:
         second = rank.submit(ballot.vote, Vote((0, 1), "NaN"), 120)
         assert ballot.next(None, 120) == Vote((0, 0)) and not first.done()
         assert ballot.next(True, 120) == Vote((0, 1), "NaN") and first.result(120) and not second.done()
-        rank.submit(ballot.end, Vote(None, applied=(0, 0)))
+        rank.submit(ballot.cast, Vote(None, applied=(0, 0)))
         assert ballot.next(False, 120) == Vote(None, applied=(0, 0)) and not second.result(120)
     assert ballot.next(False, 0.01) == Vote(None, applied=(0, 0)), "work that has ended says so whenever it is asked"
 

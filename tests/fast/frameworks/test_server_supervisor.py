@@ -215,7 +215,7 @@ def test_servers_without_gpus_end_the_wait():
     world.supervisor.follow_hardware({0: None, 1: None})
     began = world.now
     assert not world.update()
-    assert "--cell-start-timeout" in world.supervisor.failure and world.now - began < START_TIMEOUT_S + 5
+    assert "has had GPUs for 300 s" in world.supervisor.failure and world.now - began < START_TIMEOUT_S + 5
 
 
 def test_a_server_on_excluded_gpus_finishes_its_rollout_and_moves():

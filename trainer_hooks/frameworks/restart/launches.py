@@ -52,6 +52,8 @@ def choose_gpus(args: Namespace, *, resumes: bool, is_command: bool) -> None:
     excluded = ExcludedGpus(args, ledger.excluded_gpus if is_command else ())
     if is_command and (resumes or excluded or RestartState.current().is_restart):
         fit_to_cluster(args, excluded)
+    if not (is_command or suspects):
+        return
 
     @adapter().targets.placement_group.wrapper()
     def placement_group(original: Original, bundles: Sequence[Mapping[str, float]], **options: object) -> Any:
