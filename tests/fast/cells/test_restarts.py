@@ -90,11 +90,12 @@ def test_a_spare_that_cannot_start_costs_another_restart(monkeypatch, colocate):
 def test_a_restart_leaves_the_node_of_a_weight_update_that_keeps_failing(seed, monkeypatch):
     for name in ("_BAD_START", "_DEATH_IN_OUTAGE", "_OTHER_CAUSE"):
         monkeypatch.setattr(f"simulation.user_plans.{name}", 0.0)
-    assert_goes_on(play(seed, draw_user_plan(seed)), restarts=1, rollouts=7)
+    assert_goes_on(result := play(seed, draw_user_plan(seed)), restarts=1, rollouts=7)
+    assert "no server accepts the weights" in result["losses"][0]
 
 
 def test_a_run_that_returns_to_its_broken_node_ends_needlessly(monkeypatch):
-    monkeypatch.setattr(launcher.failed_nodes, "failed_nodes", lambda events, now: [])
+    monkeypatch.setattr(launcher.failed_nodes, "failed_nodes", lambda events, now, ledger: [])
     result = run(GPU_BREAKS, proves_gpu_faults=False, max_run_restarts=3, **FOUR_NODES)
     assert result["ends_needlessly"]
 

@@ -66,7 +66,7 @@ def test_an_option_turns_on_the_feature_of_miles(words, line, expected):
     [
         ("--save DIR --save-interval 1", "None"),
         ("--run-dir DIR --save-debug-event-data elsewhere", "DIR/dumps/events"),
-        (f"{MILES_CELLS} {ONE_STEP} --num-rollout 0", "DIR/evaluations/*/events"),
+        (f"{MILES_CELLS} {ONE_STEP} --num-rollout 0 --load=", "DIR/evaluations/*/events"),
     ],
 )
 def test_only_the_user_and_miles_checkers_get_its_debug_log(words, tmp_path, line, directory):

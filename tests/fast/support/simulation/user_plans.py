@@ -89,6 +89,10 @@ def draw_user_plan(seed):
         steps=rng.choice((1, 1, 1, 2, 4)),
         colocate=colocate,
         overlaps=not colocate and rng.random() < 0.3,
+    )
+    if not colocate:
+        rng.random()  # Tests name seeds, whose schedules would change without this draw.
+    layout |= dict(
         servers_copy=rng.random() < 0.7,
         async_save=rng.random() < 0.3,
         save_interval=rng.choice((1, 2, 5, 10)),
