@@ -210,7 +210,7 @@ def test_loading_into_another_model_changes_nothing(release, option, change, mes
 @pytest.mark.e2e
 def test_a_failed_load_does_not_write_the_built_in_task(release):
     before = files()
-    with pytest.raises(ValueError, match="--prompt-data was 7 prompts"):
+    with pytest.raises(ValueError, match="the number of prompts was 7"):
         prepare(parse_args(["--rollout-backend", "megatron", "--output-dir", "grpo", "--load", "grpo/checkpoints"]))
     assert files() == before
 

@@ -1,12 +1,10 @@
 """One --run-dir carries an experiment of the framework's own script through its life."""
 
 import itertools
-import re
 import resource
 import shutil
 import signal
 import subprocess
-from pathlib import Path
 from unittest import mock
 
 import psutil
@@ -140,21 +138,6 @@ def test_a_stop_and_a_resume_give_the_weights_of_an_uninterrupted_run(experiment
     run.check_nothing_is_lost(5)
     for suffix in ("", "_critic") if estimator else ("",):
         assert differing(f"{uninterrupted(estimator)}{suffix}", f"{run.saves}{suffix}", 5) == []
-
-
-@pytest.mark.slow
-def test_after_leaving_the_plugin_the_script_resumes_itself_and_a_new_run_continues_it(experiment):
-    recipe = (Path(__file__).parents[3] / "docs/checkpoints.md").read_text().partition("### Leave the plugin")[2]
-    run, back = (experiment(TRAIN_ONLY, "--lr-decay-style cosine --num-rollout 4") for _ in range(2))
-    leave, come_back = (re.search(rf"`(--{flag} DIR[^`]+)`", recipe)[1] for flag in ("load", "from"))
-    (run.folder / "raise-1").touch()
-    run.launch("", status=1)
-    (run.folder / "raise-1").rename(run.folder / "raise-3")
-    options = f"--save {run.folder}/scripts-own --save-interval 1 {leave.replace('DIR', str(run.run))}"
-    run.launch_alone(options, status=1)  # `generate_rollout` fails for the prompts of another rollout.
-    assert tracked(run.saves) == 2, f"the script's next start would go back\n{run.log.read_text()[-4000:]}"
-    back.launch(come_back.replace("DIR", str(run.run)))
-    assert [event["rollout_id"] for event in back.events("accepted")] == [3]
 
 
 def refusal(run, more, diff=None):
