@@ -132,9 +132,11 @@ class Image:
         program = ["-m", f"trainer_hooks.{self.framework}"] if job.plugin else []
         command = [sys.executable, "-m", "benchmarks.image.private_ray", "node", str(job.directory), str(job.gpus)]
         options = self._options(job)
-        if "--run-dir" in options:  # It stands before the script.
-            place = options.index("--run-dir")
-            program += [options.pop(place), options.pop(place)]
+        if "--run-dir" in options:  # It stands before the script, where it also leaves a dump's path as it is.
+            for flag in ("--run-dir", "--save-debug-rollout-data"):
+                if flag in options:
+                    place = options.index(flag)
+                    program += [options.pop(place), options.pop(place)]
         command += [*program, str(self.script), *options]
         environment, began = self._environment(job), time.monotonic()
         _say(job, "started" + f" with its {job.gpus} GPUs shared as one" * self.shares_a_gpu(job))

@@ -107,18 +107,19 @@ def test_a_run_that_was_stopped_in_an_evaluation_is_exported_and_repeats_it(tmp_
     job = make_job(tmp_path / "job")
     (job / "held_out.jsonl").write_text(json.dumps({"prompt": "abc", "answer": "held out"}))
     options = f"""{COLOCATED} --num-rollout 2 --no-lean-steps --eval-interval 1 --skip-eval-before-train
-        --eval-prompt-data words {job}/held_out.jsonl --custom-rm-path {__name__}.reward
-        --save-debug-rollout-data {job}/{{rollout_id}}.pt --save-debug-train-data {job}/trained/{{rollout_id}}_{{rank}}.pt"""
+        --eval-prompt-data words {job}/held_out.jsonl --custom-rm-path {__name__}.reward"""
+    dumps = f"""--save-debug-rollout-data {job}/{{rollout_id}}.pt
+        --save-debug-train-data {job}/trained/{{rollout_id}}_{{rank}}.pt"""
     for name, value in forks().variables.items():
         monkeypatch.setenv(name, value)
     with local_nodes(gpus=1) as nodes:
         run = Experiment(job, tmp_path, nodes.environment, options)
         for rollout in (0, 1):  # The second is the run's last.
-            with run.launched("", STOPPED):
+            with run.launched(dumps, STOPPED):
                 run.until((job / f"evaluating-after-{rollout}").exists)
                 run.stop()
             export(run_point(str(run.run)), job / f"export-{rollout}")
-        run.launch("")
+        run.launch(dumps)
     events = run.events("generation_ended")
     ended = [(event["rollout_id"], event["evaluation"], "scores" in event.fields) for event in events]
     assert ended == [(0, False, False), (0, True, True), (1, False, False), (1, True, True)]

@@ -62,12 +62,12 @@ def test_a_fully_asynchronous_run_trains_each_prompt_once_across_a_stop(experime
     """The stop comes while the rewards of the third batch of prompts are pending."""
     options = f"--fully-async --async-unused-samples-handler retry --custom-rm-path {__name__}.reward --num-rollout 4"
     dumps = f"--save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"
-    run = asynchronous(experiment(SERVERS, "--rollout-num-gpus 1", options, dumps, GATES))
-    with run.held_in(2) as wait, run.launched("", STOPPED):
+    run = asynchronous(experiment(SERVERS, "--rollout-num-gpus 1", options, GATES))
+    with run.held_in(2) as wait, run.launched(dumps, STOPPED):
         wait()
         run.until(lambda: len(run.events("accepted")) == 2)
         run.stop()
-    run.launch("")
+    run.launch(dumps)
     assert endings(run) == [("stopped", 1)]
     run.check_nothing_is_lost(3)
     batches = (torch.load(tmp_path / f"{rollout}.pt", weights_only=False)["samples"] for rollout in range(4))

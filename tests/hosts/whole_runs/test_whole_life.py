@@ -223,14 +223,15 @@ def test_fully_asynchronous_rollouts_do_not_wait_for_a_straggler_and_a_resume_tr
     options = f"""--num-rollout {ROLLOUTS} {ENGINE} --rollout-num-gpus 1 --num-gpus-per-node 2 --no-warm-spares
         --rollout-function-path slime.rollout.fully_async_rollout.generate_rollout_fully_async --heartbeat-misses 600
         --custom-generate-function-path {__name__}.with_stragglers --sglang-server-concurrency {2 * ANSWERS}
-        --save-debug-rollout-data {tmp_path}/generated/{{rollout_id}}.pt --save-interval 1"""
+        --save-interval 1"""
+    dumps = f"--save-debug-rollout-data {tmp_path}/generated/{{rollout_id}}.pt"
     with cluster() as environment:
         run = Experiment(job, tmp_path, environment, options)
-        with run.launched("", STOPPED):
+        with run.launched(dumps, STOPPED):
             run.until(lambda: len(run.events("generation_began")) > RESUMES_AT)
             run.stop()
         (tmp_path / "go").touch()
-        run.launch("--flush-cache-interval 2")  # slime then pauses the running requests in place.
+        run.launch(f"{dumps} --flush-cache-interval 2")  # slime then pauses the running requests in place.
     run.check_nothing_is_lost(ROLLOUTS - 1)
     trained = [
         sorted({sample["group_index"] for sample in torch.load(path, weights_only=False)["samples"]})
