@@ -242,7 +242,8 @@ def run(job, keeps_ray):
         process.reward([Sample()])
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # what a shell starts in the background ignores it
-options.parse_args = setup.prepare = lambda _: argparse.Namespace(args=argparse.Namespace(output_dir="nowhere"))
+job = argparse.Namespace(args=argparse.Namespace(output_dir="nowhere", stop_by=None))
+options.parse_args = setup.prepare = lambda _: job
 loop.run = run
 runpy.run_module("trainer_hooks.trainer", run_name="__main__")
 """
