@@ -105,3 +105,12 @@ def test_a_simulated_run_measures_its_times_and_predicts_its_goodput(async_save)
     assert (run.costs.step_s, run.costs.stall_s, run.costs.write_s) == pytest.approx(expected, abs=5)
     restart = save_intervals.START_S / DAY_S
     assert 1 - run.costs.loss(2, DAY_S) - restart == pytest.approx(run.goodput(DAY_S), abs=0.005)
+
+
+def test_a_save_that_waits_for_a_long_background_write_does_not_kill_the_only_cell():
+    """The write takes 45 minutes without a sign of progress, and the previous save has returned after seconds."""
+    from simulation import save_intervals
+    from simulation.patching import simulated
+
+    with simulated():
+        assert len(save_intervals.simulate_interval(1, 2700.0, async_save=True).checkpoints) >= 3

@@ -54,6 +54,7 @@ class CellTimeouts:
         progress_margin_s: The margin of the adaptive timeouts below `progress_s`. Infinity turns them off.
         save_margin_s: The same for `save_stall_s`.
         recovery_s: How long a step or a weight update may keep failing before the run restarts. See `RecoveryDeadline`.
+        has_async_saves: Whether a save returns before it is written, so that its duration says nothing about the write.
     """
 
     start_s: float = 300.0
@@ -74,6 +75,7 @@ class CellTimeouts:
     progress_margin_s: float = math.inf
     save_margin_s: float = math.inf
     recovery_s: float = 1800.0
+    has_async_saves: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "outage_s", min(self.outage_s, self.attempt_s))

@@ -130,7 +130,7 @@ class SaveWatch:
             own_part_s = self._allowance_s if is_last_cell else self._allowance_s / 2
             return _Limits(max(shortest_s, self._allowance_s), max(shortest_s, own_part_s), timeouts.last_cell_s)
         if is_last_cell:  # A false alarm would restart the run.
-            slowest_s = math.inf if self._slowest_save_s is None else self._slowest_save_s
+            slowest_s = math.inf if self._slowest_save_s is None or timeouts.has_async_saves else self._slowest_save_s
             adaptive_s = min(timeouts.save_stall_s, max(_SLOWEST_OF_LAST_CELL * slowest_s, timeouts.save_margin_s))
             return _Limits(self._outage_s, max(adaptive_s, timeouts.last_cell_s), timeouts.last_cell_s)
         return _Limits(timeouts.save_stall_s, self._limit.seconds(), math.inf)

@@ -41,6 +41,7 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
         progress_margin_s=_margin_s(args, args.cell_progress_timeout),
         save_margin_s=5 * _margin_s(args, save_s),  # Storage is far less regular than a GPU.
         recovery_s=options.recovery_timeout or CellTimeouts.recovery_s,
+        has_async_saves=bool(options.async_save),
     )
 
 
