@@ -77,11 +77,11 @@ def test_a_resume_waits_for_its_gpus_before_it_shrinks(free_at, cells, seconds, 
 @pytest.mark.parametrize(
     ("nodes", "changes", "faulty", "expected"),
     [
-        (5, {}, [("0", 3)], (4, 1)),
-        (4, {}, [("0", 3)], (3, 120)),
-        (4, {}, [("rebooted", 3)], (4, 1)),
+        (5, {}, [("0", 3)], (4, 1, 0)),
+        (4, {}, [("0", 3)], (3, 120, 8)),
+        (4, {}, [("rebooted", 3)], (4, 1, 0)),
         (4, {"on_cell_failure": "wait"}, [("0", 3)], "GPU 3 of host-0 .* 32 GPUs, and can use 24"),
-        (1, ONE_NODE, [("0", 3)], (1, 120)),
+        (1, ONE_NODE, [("0", 3)], (1, 120, 8)),  # Four more GPUs elsewhere would not let it grow.
         (1, ONE_NODE, [("0", 3), ("0", 4)], "GPU 3, 4 of host-0 .* 4 GPUs, and can use 0"),  # No server would fit.
     ],
 )
@@ -102,7 +102,7 @@ def test_a_restart_leaves_out_excluded_gpus_or_names_them(nodes, changes, faulty
         assert sum(slept) == args.restart_gpu_wait
     else:
         resize.fit_to_cluster(args, ExcludedGpus(args, faulty))
-        assert (args.num_trainer_cells, sum(slept)) == expected
+        assert (args.num_trainer_cells, sum(slept), Settings(args).gpus_to_grow) == expected
 
 
 @pytest.mark.e2e

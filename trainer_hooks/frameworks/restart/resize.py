@@ -107,6 +107,8 @@ def fit_to_cluster(args: Namespace, excluded: ExcludedGpus) -> None:
         return
     with connected_ray():  # Only temporarily, because the script may call `ray.init` itself.
         size = _await_gpus(candidates, excluded, args.restart_gpu_wait, args.cell_start_timeout)
+        # A larger run could not keep the GPUs of a node with a fault, so it needs all of its GPUs elsewhere.
+        kept_gpus = 0 if excluded and size.gpus > excluded.room()[""] else size.gpus
     full = candidates[0]
     if size == full:
         return
@@ -115,7 +117,7 @@ def fit_to_cluster(args: Namespace, excluded: ExcludedGpus) -> None:
         "the first checkpoint after Ray has more GPUs.",
         size.gpus, full.gpus, size.cells, full.cells, size.rollout_gpus, full.rollout_gpus,
     )  # fmt: skip
-    Settings(args).gpus_to_grow = candidates[candidates.index(size) - 1].gpus - size.gpus
+    Settings(args).gpus_to_grow = candidates[candidates.index(size) - 1].gpus - kept_gpus
     for role in roles(args):
         per_node = getattr(args, f"{role}_num_gpus_per_node")
         gpus = getattr(args, f"{role}_num_nodes") * per_node // full.cells * size.cells

@@ -13,6 +13,7 @@ from trainer_hooks.frameworks.restart.excluded_gpus import ExcludedGpus
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
+from trainer_hooks.frameworks.seam.settings import Settings
 from trainer_hooks.frameworks.servers.losses import NoLiveEngines
 
 ENVIRONMENT_READERS = (restart_state,)
@@ -54,6 +55,7 @@ def _fitted(args, plan, excluded):
     resize.fit_to_cluster(fitted, excluded)
     for name in ("num_trainer_cells", "actor_num_nodes", "actor_num_gpus_per_node", "data_parallel_size"):
         setattr(args, name, getattr(fitted, name))
+    Settings(args).gpus_to_grow = Settings(fitted).gpus_to_grow
     cells, servers = fitted.num_trainer_cells, fitted.rollout_num_gpus
     if (cells, servers) == (plan.cells, plan.servers):
         return plan
