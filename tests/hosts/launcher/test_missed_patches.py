@@ -62,7 +62,11 @@ def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     servers = "--rollout-python", PYTHON, "--rollout-num-gpus", "1", "--no-rollout-drafts", *sglang_servers.OPTIONS
     line = run_without(
         tmp_path,
-        [("ray.rollout", "RolloutManager"), ("ray.placement_group", "RolloutManager")],
+        [
+            ("ray.rollout", "RolloutManager"),
+            ("ray.placement_group", "RolloutManager"),
+            ("ray.serving", "ServingCluster"),
+        ],
         *servers,
         "--sglang-dtype",
         "auto",

@@ -1,5 +1,7 @@
 """What the launcher makes of the options that slime v0.4.0 and its main have added."""
 
+import importlib
+
 import pytest
 from fake_rollouts import AHEAD, parsed
 from framework_modules import framework_module
@@ -13,10 +15,17 @@ pytestmark = pytest.mark.only("slime")
 ENGINE = "--rollout-backend megatron"
 
 
+def start_with_slimes_recovery(words):
+    importlib.reload(framework_module("ray.training_recovery"))  # An earlier test's cells may have turned it off.
+    return start(words)
+
+
 @pytest.fixture
 def launch(dense, tmp_path):
     framework_module("backends.megatron_utils.actor")  # The forked processes share the import.
-    return lambda line: alone(start, options(dense, *live_options(dense), *line.split(), generates=True))
+    return lambda line: alone(
+        start_with_slimes_recovery, options(dense, *live_options(dense), *line.split(), generates=True)
+    )
 
 
 def test_a_dump_turns_on_slimes_own_recovery_only_without_cells(launch, tmp_path):
