@@ -25,7 +25,7 @@ from trainer_hooks.events.log import Event
 from trainer_hooks.events.metrics_file import MetricsReader, Row, standing_rollouts
 from trainer_hooks.events.run_reader import RunReader
 from trainer_hooks.events.run_state import State
-from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
+from trainer_hooks.runs.launch_record import FACTS_FILE
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME, SHARE
 from trainer_hooks.view.verdict import verdict_of
 

@@ -27,7 +27,6 @@ from trainer_hooks.audit.heals import replacement_after, trainer_deaths
 from trainer_hooks.compare.tolerance import DECODING, PREFILL, tolerance_of
 from trainer_hooks.events.log import Event, read_events
 from trainer_hooks.failures import reject
-from trainer_hooks.frameworks.launcher.run_facts import TRUE_ON_POLICY
 from trainer_hooks.frameworks.metrics.logged_metrics import metrics_in
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER
 from trainer_hooks.report.run_report import (
@@ -42,6 +41,7 @@ from trainer_hooks.report.run_report import (
     rollout_rows,
     run_page,
 )
+from trainer_hooks.runs.launch_record import TRUE_ON_POLICY
 from trainer_hooks.samples.zero_advantages import OF_TRAINED
 
 PASSED, FAILED, NOT_RUN, NOT_APPLICABLE = "passed", "**failed**", "not run", "does not apply"

@@ -23,6 +23,10 @@ from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.credentials import cleaned, cleaned_command, without_credentials
 from trainer_hooks.failures import optional_file
 
+#: The part of a framework's launch that `report` may publish.
+FACTS_FILE = "run_facts.json"
+#: Its layout has this key only if the run is meant to have no logprob mismatch at all.
+TRUE_ON_POLICY = "true on-policy"
 LAUNCHES = "launches"
 _PACKAGES = ("torch", "megatron-core", "transformer-engine", "sglang", "ray")
 #: The file of this process's launch, once it is written.

@@ -17,11 +17,14 @@ from trainer_hooks.frameworks.checkpoints.restart_state import RestartState
 from trainer_hooks.frameworks.options.args import trains_in_cells
 from trainer_hooks.frameworks.seam.option_view import view
 from trainer_hooks.frameworks.seam.settings import Settings
-from trainer_hooks.runs.launch_record import installed_versions, print_record_path, record_launch
+from trainer_hooks.runs.launch_record import (
+    FACTS_FILE,
+    TRUE_ON_POLICY,
+    installed_versions,
+    print_record_path,
+    record_launch,
+)
 
-FACTS_FILE = "run_facts.json"
-#: The layout has this key only if the run is meant to have no logprob mismatch at all.
-TRUE_ON_POLICY = "true on-policy"
 _MODEL_KEYS = ("model_type", "num_hidden_layers", "hidden_size", "num_experts", "n_routed_experts", "num_local_experts")
 
 
