@@ -146,7 +146,9 @@ class Rules:
         if has_bad_sample and world.recovery.errors_in_batch[state.index] > 1:
             return not is_last  # A replacement that fails stays out of the batch, even if its share is to blame.
         if "sending weights" in cause.detail:  # A failure between nodes is not the cell's own.
-            return not is_last and self.plan.options["colocate"] and state.lies_on("server_pushes_fail")
+            # A colocated cell whose server has moved to other GPUs must follow it anyway.
+            is_due = state.lies_on("server_pushes_fail") or self._has_moved(state)
+            return not is_last and self.plan.options["colocate"] and is_due
         return "InjectedError" in cause.detail
 
     def _is_cut_off(self, state):

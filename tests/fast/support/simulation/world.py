@@ -205,7 +205,7 @@ class World:
             if not self._may_end_with(error):
                 raise
             self.counts[f"ended in {self._phase} with {type(error).__name__}"] += 1
-            self.finished = self._log_was_behind and "that its event log covers" in str(error)
+            self.finished = self._log_was_behind and "or the log ends early" in str(error)
             self.kill_driver()
         self.kernel.stopped = self.finished
 
