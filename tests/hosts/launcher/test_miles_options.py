@@ -10,6 +10,7 @@ from scripts import alone
 
 from tests.chaos.testbed.job import options
 from tests.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.launcher.command_line import typed_words
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.options.rules import RULES
 from trainer_hooks.frameworks.seam.adapter import adapter, installed_adapter, use_adapter
@@ -34,6 +35,7 @@ def words(dense, tmp_path):
 def configuration(words, names):
     """Return these fields of the frozen configuration that Miles' script receives."""
     sys.argv = ["train.py", *words]
+    typed_words[:] = [word for word in words if word == "--load="]  # It counts only before the script.
     install(installed_adapter("miles"))
     config = importlib.import_module("miles.utils.arguments").parse_args()
     fields = importlib.import_module("trainer_hooks.frameworks.miles.hooks").flattened_config(config)
