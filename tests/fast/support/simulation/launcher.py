@@ -1,4 +1,4 @@
-"""The launcher's steps around the training script. `compare_recovery.py` also runs them on the last release."""
+"""The launcher's steps around the training script."""
 
 from argparse import Namespace
 from dataclasses import replace
@@ -19,11 +19,6 @@ from trainer_hooks.frameworks.servers.losses import NoLiveEngines
 ENVIRONMENT_READERS = (restart_state,)
 
 __all__ = ["MoreGpus", "NoLiveEngines", "fatal_loss", "note_failed_start", "relaunch", "save_live_state"]
-
-
-def grow():
-    """Restart the run on more GPUs. The last release has a function for only that."""
-    (getattr(relaunch, "grow", None) or (lambda: relaunch.restart_as_planned("it can use more GPUs")))()
 
 
 def forget_process():

@@ -18,7 +18,7 @@ from ray.exceptions import RayActorError, RayError
 from megatron_rollout.config.flags import ConfigError
 from simulation import cluster, faults, kernel, launcher, patching, ranks, servers
 from simulation.endings import may_end_with
-from simulation.launcher import MoreGpus, fatal_loss, grow, note_failed_start, relaunch, save_live_state
+from simulation.launcher import MoreGpus, fatal_loss, note_failed_start, relaunch, save_live_state
 from simulation.patching import Restart
 from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
@@ -178,7 +178,7 @@ class World:
                 self._script(args)
             except MoreGpus:
                 self._phase = "exit"
-                grow()
+                relaunch.restart_as_planned("it can use more GPUs")
             except _OF_FAULTS as error:
                 self._handle_failure(args, error)
 
