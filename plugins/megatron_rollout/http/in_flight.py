@@ -175,16 +175,18 @@ class InFlight:
         """Fail waiting calls while the server cannot serve (503), or once it has stalled for `stall_limit_s` (504).
 
         After a failed weight update, calls submitted since the last engine step get the 503, so that a router tries
-        another server. Older calls may have tokens already, and keep them until an update succeeds.
+        another server. Older calls may have tokens already, and keep them until an update succeeds. A server
+        that is stopping still finishes every call that it has accepted.
         """
         while self._submitted:
             await asyncio.sleep(min(_WATCH_S, stall_limit_s))
             status = self._client.status()
             stalled_before = time.monotonic() - stall_limit_s
-            if not status.reason and status.stepped_at > stalled_before:
+            cannot_serve = bool(status.reason) and status.state != "stopping"
+            if not cannot_serve and status.stepped_at > stalled_before:
                 continue
             for call in self._submitted:
-                if status.reason and status.stepped_at < call.submitted_at and call.unfinished:
+                if cannot_serve and status.stepped_at < call.submitted_at and call.unfinished:
                     call.fail(RequestError(503, f"{status.state}: {status.reason}"))
                 elif max(status.stepped_at, call.submitted_at) < stalled_before and (late := len(call.unfinished)):
                     problem = f"the server, which is {status.state}, has generated nothing for {stall_limit_s:g} s"

@@ -116,7 +116,7 @@ def test_sglangs_variables_reach_a_rank_that_dies_with_its_parent_even_if_it_han
 
 def test_sigterm_to_all_processes_lets_running_requests_finish(checkpoints, tmp_path, background):
     with FaultyServer(tmp_path, checkpoints["llama"], STEP_S="0.1") as server:
-        began = server.fault("slow 0")
+        began = server.fault("slow 3")  # The signal arrives within the request's first step, as in a long prefill.
         running = background(server.generate, 50)
         wait_for(lambda: not began.exists())
         for pid in (server.process.pid, *server.ranks):
