@@ -51,7 +51,8 @@ def check_server(facts: Facts) -> Iterator[Finding]:
         yield Finding(ERROR, "servers", facts["error"], _INSTALL)
         return
     unmet = "; ".join(f"needs {pin} (found: {installed})" for pin, installed in facts["unmet_pins"].items())
-    versions = f"megatron-rollout {facts['plugin']}, torch {facts['torch']}, megatron-core {facts['megatron_core']}"
+    megatron = facts.get("megatron_core")  # The probe is that of the servers' own release, which may be another.
+    versions = f"megatron-rollout {facts['plugin']}, torch {facts['torch']}, megatron-core {megatron}"
     yield _outcome("servers", unmet, versions, _INSTALL)
     if not unmet:
         yield _outcome("engine", facts["engine"], "the engine and the HTTP server can be imported", _INSTALL)

@@ -57,6 +57,13 @@ def test_each_problem_is_reported_with_its_remedy(probe, facts, status, text, mo
     assert text in capsys.readouterr().out
 
 
+def test_servers_of_a_release_that_reports_fewer_facts_must_be_installed_again(monkeypatch, capsys):
+    old = {name: fact for name, fact in HEALTHY["server"].items() if name != "megatron_core"} | {"plugin": "0.3.0"}
+    monkeypatch.setattr(cli, "run_probe", lambda _, name, *rest: old if name == "server" else HEALTHY[name])
+    assert cli.main(["--framework", "slime", "--rollout-python", "servers/python"]) == 1
+    assert "Run install.py again" in capsys.readouterr().out
+
+
 def test_the_trials_report_reads_the_servers_versions_and_needs_the_last_finding(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(cli, "run_probe", lambda _, name, *rest: HEALTHY[name])
     cli.main(["--framework", "slime"])
