@@ -16,7 +16,6 @@ import sys
 import time
 from collections import deque
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -33,6 +32,8 @@ _REWARDS = 3
 _SHOWN_OPTIONS, _SHOWN_CHARACTERS = 6, 160
 #: The runs are often read on a login node that others share.
 _MOST_PROCESSES = 8
+#: A read of a mount that hangs never returns. The longest runs take seconds.
+_READ_S = 120
 
 
 @dataclass
@@ -138,10 +139,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     statuses, exit_status = [], 0
     processes = min(len(options.runs), os.cpu_count() or 1, _MOST_PROCESSES)
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("fork"), initializer=gc.disable) as pool:
-        for run, reading in [(run, pool.submit(read_status, run)) for run in options.runs]:
+    with multiprocessing.get_context("fork").Pool(processes, gc.disable) as pool:
+        for run, reading in [(run, pool.apply_async(read_status, [run])) for run in options.runs]:
             try:
-                statuses.append(reading.result())
+                statuses.append(reading.get(_READ_S))
+            except multiprocessing.TimeoutError:
+                exit_status = reject(ValueError(f"the run in {run} was not read within {_READ_S} s; check its storage"))
             except (FileNotFoundError, NotADirectoryError):
                 remedy = "give the --run-dir or --output-dir of a run that has begun to load its model"
                 exit_status = reject(ValueError(f"{run} has no events.jsonl; {remedy}"))

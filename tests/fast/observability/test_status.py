@@ -1,6 +1,7 @@
 """`megatron-rollout status`: its rows, its JSON and its exit statuses."""
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -95,3 +96,10 @@ def test_the_command_compares_the_runs_that_have_records_and_names_each_bad_dire
     (row,) = json.loads(text)
     assert exit_status == 75 and row.items() >= dict(directory=str(first), checkpoint=3, options={}).items()
     assert status(first, second)[0] == status(stored)[0] == 0
+
+
+def test_storage_that_never_answers_ends_the_command_with_an_error(tmp_path):
+    os.mkfifo(tmp_path / "events.jsonl")
+    code = "import sys; from trainer_hooks.report import status; status._READ_S = 0.2; sys.exit(status.main())"
+    result = subprocess.run([sys.executable, "-c", code, tmp_path], capture_output=True, text=True, timeout=60)
+    assert result.returncode == 2 and f"{tmp_path} was not read within 0.2 s" in result.stderr
