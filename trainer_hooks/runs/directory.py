@@ -51,6 +51,12 @@ def checkpoints_in(run_dir: PathLike, role: str = "actor") -> str:
     return folders.critic_directory(save) if role == "critic" else save
 
 
+def _rollout_in(event: Event) -> int:
+    """Return the last rollout of the checkpoint that an event names, or -1 if it names none."""
+    rollout = folders.rollout_of(Path(event["checkpoint"] or ""))
+    return -1 if rollout is None else rollout
+
+
 class RunDirectory:
     """A run as its event log describes it. The directory need not exist, and None stands for a launch without a log.
 
@@ -137,16 +143,16 @@ class RunDirectory:
             self.exports.append((event["rollout_id"], self.launch))
 
     def _on_checkpoint(self, event: Event) -> None:
-        if (rollout := folders.rollout_of(Path(event["checkpoint"]))) is not None:
+        if (rollout := _rollout_in(event)) >= 0:
             for role in event["steps"]:
                 self.logged[rollout].add(role)
                 self._cover(role, rollout)
 
     def _on_checkpoint_deleted(self, event: Event) -> None:
-        self.logged.get(int(event["checkpoint"][-7:]), set()).discard(event["role"])
+        self.logged.get(_rollout_in(event), set()).discard(event["role"])
 
     def _on_restored(self, event: Event) -> None:
-        last = int(event["checkpoint"][-7:]) if event["checkpoint"] else -1
+        last = _rollout_in(event)
         self._begun.clear()
         for rollout in [rollout for rollout in self.logged if rollout > last]:
             del self.logged[rollout]
