@@ -32,9 +32,9 @@ def test_a_hung_cell_does_not_take_a_pipelined_one_with_it(dense, tmp_path):
                 time.sleep(1000)
             return super().train(rollout_id, *arguments, **options)
 
-    with cells_of(dense, tmp_path, "--pipeline-model-parallel-size", "2", size=2, actor=Hangs) as (group,):
+    options = "--pipeline-model-parallel-size", "2", "--cell-progress-timeout", "20"
+    with cells_of(dense, tmp_path, *options, size=2, actor=Hangs) as (group,):
         train(group, 0)
-        object.__setattr__(group.timeouts, "progress_s", 20.0)
         group.cells._policy = type(group.cells._policy)(max_restarts=0)
         train(group, 1)
         assert logged(tmp_path, "cell_dead", "cell") == [1]

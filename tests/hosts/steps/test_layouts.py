@@ -26,7 +26,6 @@ pytestmark = pytest.mark.transformer_engine
 
 #: The relative error of any tensor's gradient. All runs compute in float32.
 TOLERANCE = 1e-4
-FAMILIES = ("qwen3", "qwen3_moe", "qwen3_5", "qwen3_5_moe", "qwen3_next")
 #: Each layout's ranks and options. TP would otherwise change the vocabulary's padding, which is in the softmax.
 LAYOUTS = {
     "one rank": (1, "--micro-batch-size 1"),
@@ -134,17 +133,24 @@ def largest_error(shards, right_shards):
     )
 
 
+_ANY_MODEL, _EXPERTS = ["packed", "tp", "cp", "pp"], ["ep", "tp and ep", "tp, whole experts"]
+#: Each kind of layer meets each layout once. A critic differs only in its head, and Qwen3.5's MoE has the mixers of the
+#: dense model. Its shared expert is also Qwen3-Next's, whose mixers order their weights differently.
+CASES = {
+    ("qwen3", "actor"): _ANY_MODEL,
+    ("qwen3", "critic"): _ANY_MODEL,
+    ("qwen3_moe", "actor"): _ANY_MODEL + _EXPERTS,
+    ("qwen3_5", "actor"): [*_ANY_MODEL, "cp4"],
+    ("qwen3_5_moe", "actor"): ["tp", *_EXPERTS],
+    ("qwen3_next", "actor"): ["packed", "cp", "tp and ep"],
+}
+
+
 def cases():
-    for family in FAMILIES:
-        # A critic differs only in its head, so a dense model and one with every other kind of layer cover it.
-        for role in ("actor", "critic") if family in ("qwen3", "qwen3_5_moe") else ("actor",):
-            layouts = ["packed", "tp", "cp", "pp"]
-            if "moe" in family or "next" in family:
-                layouts += ["ep", "tp and ep", "tp, whole experts"]
-            for layout in layouts:
-                is_quick = (family, role, layout) in (("qwen3", "critic", "tp"), ("qwen3_5", "actor", "cp"))
-                yield pytest.param(family, role, layout, marks=[] if is_quick else [pytest.mark.slow])
-    yield pytest.param("qwen3_5", "actor", "cp4", marks=pytest.mark.slow)
+    for (family, role), layouts in CASES.items():
+        for layout in layouts:
+            is_quick = (family, role, layout) in (("qwen3", "critic", "tp"), ("qwen3_5", "actor", "cp"))
+            yield pytest.param(family, role, layout, marks=[] if is_quick else [pytest.mark.slow])
 
 
 @pytest.mark.parametrize(("family", "role", "layout"), cases())

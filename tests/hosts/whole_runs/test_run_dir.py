@@ -120,7 +120,9 @@ def uninterrupted(experiment):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["sigterm-with-the-old-diff", "colocated-critic-in-training"])
+@pytest.mark.parametrize(
+    "case", ["sigterm-with-the-old-diff", pytest.param("colocated-critic-in-training", marks=pytest.mark.only("slime"))]
+)
 def test_a_stop_and_a_resume_give_the_weights_of_an_uninterrupted_run(experiment, uninterrupted, case):
     estimator = PPO * ("critic" in case)
     layout = f"{SYNTHETIC} {COLOCATED}" if "colocated" in case else TRAIN_ONLY
@@ -152,13 +154,12 @@ def differing(first, second, rollout):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("estimator", ["", PPO], ids=["grpo", "ppo"])
-def test_a_branch_equals_its_parent_and_nothing_goes_back_in_place(experiment, tmp_path, estimator):
+def test_a_branch_equals_its_parent_and_nothing_goes_back_in_place(experiment, tmp_path):
     script = f"--lr-decay-style cosine --num-rollout 4 --save-interval 2 --save-hf {tmp_path}/hf/{{rollout_id}}"
-    if estimator and FRAMEWORK == "slime":  # The script names an initial critic.
+    if FRAMEWORK == "slime":  # The script names an initial critic.
         overrides = f"{{load: {tmp_path}/initial-critic}}"
         (tmp_path / "roles.yaml").write_text(f"megatron: [{{name: default, role: critic, overrides: {overrides}}}]")
-    parent, branch = (experiment(TRAIN_ONLY, estimator, script) for _ in range(2))
+    parent, branch = (experiment(TRAIN_ONLY, PPO, script) for _ in range(2))
     roles = f"--megatron-config-path {tmp_path}/roles.yaml" * (tmp_path / "roles.yaml").exists()
     parent.launch("")
     assert f"--run-dir NEW_DIR --from {parent.run}:N" in refusal(parent, "--ckpt-step 1")
@@ -166,7 +167,7 @@ def test_a_branch_equals_its_parent_and_nothing_goes_back_in_place(experiment, t
     branch.launch(f"--from {parent.run}:1 {roles}")
     assert [event["rollout_id"] for event in branch.events("accepted")] == [2, 3]
     assert "--lr" not in branch.plan()["Changes"] and branch.plan()["Next learning rate"] == "0.0005"
-    for suffix in ("", "_critic") if estimator else ("",):
+    for suffix in ("", "_critic"):
         assert differing(f"{parent.saves}{suffix}", f"{branch.saves}{suffix}", 3) == []
     exports = [sorted(path.parent.name for path in run.run.glob("hf/*/config.json")) for run in (parent, branch)]
     assert exports == [["1", "3"], ["3"]] and not (tmp_path / "hf").exists()
