@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from delta_job import delta_options, replace_by_delta
 from experiment import COLOCATED, Experiment
 from framework_runs import LIMIT_S, forks, running, trained_samples
 from moe_job import make_moe_job
@@ -18,6 +19,7 @@ from stored_framework_runs import STORED
 
 from megatron_rollout.model.checkpoint import HFReader
 from tests.chaos.testbed.job import NO_PROMPTS, make_job
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.arguments import run_point
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
@@ -89,6 +91,16 @@ def test_an_export_has_the_trainers_logprobs_and_equals_that_of_an_evaluation(tm
 def test_grouped_experts_from_two_ranks_are_exported(tmp_path):
     job, run = make_moe_job(tmp_path / "job"), tmp_path / "run"
     train(job, f"--run-dir {run} {GROUPED_EXPERTS}")
+    check_exports(job, run)
+
+
+@pytest.mark.slow
+@pytest.mark.transformer_engine
+@pytest.mark.parametrize("family", ["qwen3_5", pytest.param("qwen3_next", marks=pytest.mark.only("slime"))])
+def test_gated_deltanet_is_exported(tmp_path, family):
+    job, run = make_job(tmp_path / "job"), tmp_path / "run"
+    replace_by_delta(job / "hf", family, dtype="float32")
+    train(job, f"--run-dir {run} {delta_options(FRAMEWORK, family)}")
     check_exports(job, run)
 
 

@@ -12,11 +12,11 @@ _EXPERTS = dict(num_experts=8, num_experts_per_tok=2, moe_intermediate_size=32, 
 _VISION = dict(depth=1, hidden_size=16, intermediate_size=16, num_heads=1, num_position_embeddings=4)
 
 
-def replace_by_delta(folder, family, **sizes):
+def replace_by_delta(folder, family, dtype="bfloat16", **sizes):
     """Replace the Qwen3 in `folder` by a model of `family` with its sizes, whose first of two layers is Gated DeltaNet."""
     dense = json.loads((folder / "config.json").read_text())
     text = {name: dense[name] for name in _SAME.split()} | _DELTA | ({} if family == "qwen3_5" else _EXPERTS)
-    text |= dict(layer_types=["linear_attention", "full_attention"], initializer_range=0.1, dtype="bfloat16")
+    text |= dict(layer_types=["linear_attention", "full_attention"], initializer_range=0.1, dtype=dtype)
     text |= dict(rope_parameters=dense["rope_parameters"] | {"partial_rotary_factor": 0.25}) | sizes
     torch.manual_seed(0)
     if family == "qwen3_next":
@@ -36,9 +36,9 @@ def replace_by_delta(folder, family, **sizes):
         if embedding.padding_idx is not None:
             embedding.weight[embedding.padding_idx].normal_(0, text["initializer_range"])
     # As published, Qwen3.5 has one tensor for all experts of a layer, and Qwen3-Next one for each.
-    model.bfloat16().save_pretrained(folder, save_original_format=family != "qwen3_5_moe")
+    model.to(getattr(torch, dtype)).save_pretrained(folder, save_original_format=family != "qwen3_5_moe")
     saved = json.loads((folder / "config.json").read_text())
-    saved.get("text_config", saved)["dtype"] = "bfloat16"  # The published configs have this, and Miles needs it.
+    saved.get("text_config", saved)["dtype"] = dtype  # The published configs have this, and Miles needs it.
     (folder / "config.json").write_text(json.dumps(saved, indent=2))
 
 
@@ -47,5 +47,6 @@ def delta_options(framework, family):
     module = family.removesuffix("_moe")
     options = f"""--transformer-impl transformer_engine --spec {framework}_plugins.models.{module} get_{module}_spec
         --attention-output-gate --apply-layernorm-1p --rotary-percent 0.25"""
-    experts = "--moe-grouped-gemm --moe-shared-expert-intermediate-size 32 --moe-shared-expert-gate"
+    experts = """--moe-grouped-gemm --moe-shared-expert-intermediate-size 32 --moe-shared-expert-gate
+        --moe-layer-freq [1,1]"""
     return options if family == "qwen3_5" else f"{options} {experts}"
