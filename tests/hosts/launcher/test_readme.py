@@ -23,6 +23,8 @@ from trainer_hooks.runs.folders import TRACKER, tracked
 README = (Path(__file__).parents[3] / "README.md").read_text()
 TRAIN, STOP, RESUME, STATUS, VIEW, EXPORT = re.search(r"(?s)```bash\n(bash scripts/.*?)```", README)[1].splitlines()
 STOPPED = 130
+#: A launch keeps these seconds before its deadline for its exit.
+EXIT_S = 60
 pytestmark = [
     pytest.mark.installed,
     pytest.mark.slow,
@@ -79,25 +81,35 @@ class User:
     def trained(self, name):
         return [event["rollout_id"] for event in self.events(name) if event.kind == "accepted"]
 
-    def trains_and_stops(self, command, name, options=""):
-        """Train at least two more rollouts, stop the run, and return the rollout of its checkpoint."""
-        enough = len(self.trained(name)) + 2
-        running, log = self.types(self._launch_command(command, name, options), name)
-        with running as process:
-            wait_until(lambda: len(self.trained(name)) >= enough, process, log, time.monotonic() + LIMIT_S)
-            self.runs(STOP, name)
-            assert process.wait(LIMIT_S) == STOPPED, log.read_text()[-4000:]
+    def _last_checkpoint(self, name):
         assert tracked(self._directory / "runs" / name / "checkpoints") == self.trained(name)[-1]
         assert audit(self.events(name)).problems == []
         return self.trained(name)[-1]
 
+    def trains_and_stops(self, command, name, options="", rollouts=2):
+        """Train at least so many rollouts, stop the run, and return the rollout of its checkpoint."""
+        running, log = self.types(self._launch_command(command, name, options), name)
+        with running as process:
+            wait_until(lambda: len(self.trained(name)) >= rollouts, process, log, time.monotonic() + LIMIT_S)
+            self.runs(STOP, name)
+            assert process.wait(LIMIT_S) == STOPPED, log.read_text()[-4000:]
+        return self._last_checkpoint(name)
 
-def test_a_start_a_stop_a_resume_the_dashboard_an_export_and_a_branch(tmp_path):
+    def trains_for(self, seconds, command, name):
+        """Let a deadline end the launch, and return the rollout of its checkpoint."""
+        running, log = self.types(self._launch_command(command, name, f"--stop-by {seconds:.0f}s"), name)
+        with running as process:
+            assert process.wait(LIMIT_S) == STOPPED, log.read_text()[-4000:]
+        assert self.events(name)[-1]["cause"] == "--stop-by"
+        return self._last_checkpoint(name)
+
+
+def test_a_start_a_stop_a_deadline_the_dashboard_an_export_and_a_branch_with_two_cells(tmp_path):
     with shell(tmp_path) as terminal:
-        user = User(terminal, tmp_path)
-        user.trains_and_stops(TRAIN, "first")
-        last = user.trains_and_stops(RESUME, "first")
-        assert user.trained("first") == list(range(last + 1))
+        user, began = User(terminal, tmp_path), time.monotonic()
+        stopped = user.trains_and_stops(TRAIN, "first")
+        last = user.trains_for(EXIT_S + 1.5 * (time.monotonic() - began), RESUME, "first")
+        assert last > stopped and user.trained("first") == list(range(last + 1))
 
         running, log = user.types(VIEW, "first")
         with running as view:
@@ -117,6 +129,8 @@ def test_a_start_a_stop_a_resume_the_dashboard_an_export_and_a_branch(tmp_path):
         assert torch.equal(exported.float(), saved["output_layer.weight"][: len(exported)])
 
         origin = re.search(r"`(--from \S+)`", README)[1].replace("OTHER:39", f"first:{last}")
-        end = user.trains_and_stops(TRAIN, "branch", origin)
+        kill = f"--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:1@{last + 2}"
+        end = user.trains_and_stops(TRAIN, "branch", f"{origin} --num-trainer-cells 2 {kill}", rollouts=3)
+        assert [event["cell"] for event in user.events("branch") if event.kind == "cell_dead"] == [1]
         assert user.trained("branch")[-(end - last) :] == list(range(last + 1, end + 1))
         assert user.trained("first") == list(range(last + 1))
