@@ -5,7 +5,7 @@ import re
 import pytest
 import sglang_servers
 from experiment import QUICK, Experiment
-from framework_runs import LIMIT_S, forks, job_processes
+from framework_runs import LIMIT_S, forks, job_processes, with_word
 
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.nodes import local_nodes
@@ -26,7 +26,8 @@ def test_a_killed_cell_and_a_killed_server_are_replaced_within_the_launch(tmp_pa
         run = Experiment(job, tmp_path, nodes.environment, SCRIPT, gpus=2)
         with run.launched("--num-trainer-cells 2 --inject-fault before_vote:SIGKILL:trainer:0@1", STOPPED):
             run.until(lambda: any(event["trainer_cell"] == 1 and event["ok"] for event in run.events("refit")))
-            next(process for process in job_processes() if process.cmdline()[2:3] == ["sglang.launch_server"]).kill()
+            servers = with_word("sglang.launch_server", job_processes())
+            next(process for process in servers if process.cmdline()[2] == "sglang.launch_server").kill()
             run.until_replaced(updates=3)
             run.stop()
     assert len(run.events("run_started")) == 1

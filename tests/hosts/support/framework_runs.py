@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ import torch
 from tests.chaos.random_trials import _SERVER_MODULES
 from tests.chaos.testbed.fork_servers import ForkServers, fork_servers
 from tests.chaos.testbed.no_gpu import FRAMEWORK, IS_MILES, on_gpu
-from trainer_hooks.events.log import EventLog
+from trainer_hooks.events.log import EventLog, read_events
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.runs.folders import numbered
 
@@ -57,6 +57,14 @@ def forks(*more_libraries: str) -> ForkServers:
 def job_processes() -> list[psutil.Process]:
     """Return all descendants of pytest. The job's processes descend from the fork servers, not from its driver."""
     return psutil.Process().children(recursive=True)
+
+
+def with_word(word: str, processes: Iterable[psutil.Process]) -> Iterator[psutil.Process]:
+    """Yield the processes whose command line has `word` in it, passing over those that have ended."""
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if word in process.cmdline():
+                yield process
 
 
 @contextlib.contextmanager
@@ -111,7 +119,12 @@ def trained_samples(dump: Path) -> list[dict[str, Any]]:
 
 
 def lose_checkpoints(log: Path, save: Path, *rollouts: int) -> None:
-    """Delete a run's last checkpoints as a full disk makes it do, so that it resumes from the one before."""
+    """Delete a run's last checkpoints as a full disk makes it do, so that it resumes from the one before.
+
+    A finished run deletes nothing, so its log then ends before that event.
+    """
+    if read_events(log)[-1].kind == "run_finished":
+        log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:-1]))
     with EventLog(log) as events:
         for folder in (path_of(save, rollout) for rollout in rollouts):
             shutil.rmtree(folder)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from experiment import COLOCATED, SYNTHETIC, weights
-from framework_runs import LIMIT_S, PYTHON, job_processes
+from framework_runs import LIMIT_S, PYTHON, job_processes, with_word
 from moe_job import make_moe_job
 
 from trainer_hooks.audit import audit
@@ -71,6 +71,6 @@ def test_a_server_that_dies_beside_the_resident_trainer_brings_back_offloading(e
     # With a control port, Miles too trains in our cells, and not under its own controller.
     with run.launched(f"{TUNED} --rollout-python {python} --control-port 0"), run.held_in(5) as wait:
         wait()
-        next(process for process in job_processes() if "megatron_rollout.serve" in process.cmdline()).kill()
+        next(with_word("megatron_rollout.serve", job_processes())).kill()
         run.until(lambda: run.events("cell_dead"))
     check(run, expected, [KEEP_ACTIVATIONS, STAY_ON_GPU])
