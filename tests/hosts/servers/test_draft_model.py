@@ -5,7 +5,7 @@ import pickle
 from argparse import Namespace
 from base64 import b64encode
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import pydantic
 import pytest
@@ -107,8 +107,10 @@ def test_a_real_server_keeps_its_draft_model_through_two_updates(dense, tmp_path
 
 def is_protected(argv):
     assert not (error := start(argv).error), error
-    manager = installed().adapter.targets.manager.get().__ray_actor_class__
-    return any(base.__module__ == target_only.__module__ for base in manager.__mro__)
+    cluster = installed().adapter.targets.serving_cluster.get().__ray_actor_class__  # It starts the servers.
+    with patch.object(next(base for base in cluster.__mro__ if base.__module__.startswith("slime.")), "__init__"):
+        object.__new__(cluster).__init__()
+    return framework_module("backends.sglang_utils.sglang_engine").SGLangEngine.__module__ == target_only.__module__
 
 
 @pytest.mark.parametrize(
