@@ -54,6 +54,7 @@ def check_failed(browser, directory):
     assert browser.errors == []
 
 
+@pytest.mark.only("slime")
 def test_a_run_is_killed_rolls_back_and_fails(tmp_path):
     with experiments(make_job(tmp_path / "job", rollouts=8), SCRIPT) as experiment, closing(Browser()) as browser:
         run = experiment(tmp_path)

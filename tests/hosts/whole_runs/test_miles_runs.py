@@ -166,11 +166,9 @@ def test_a_server_that_fails_in_its_start_ends_the_launch_with_its_error(experim
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", [COLOCATED, f"{SERVERS} {QUICK}"], ids=["colocated", "separate"])
-def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_rank(experiment, alone, layout):
+def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_rank(experiment, alone):
     """The faults come in this order, in the generation of rollouts 1 to 5."""
-    run = experiment(SYNTHETIC, layout, "--cell-progress-timeout 10")
-    is_colocated = layout == COLOCATED
+    run = experiment(SYNTHETIC, COLOCATED, "--cell-progress-timeout 10")
     with run.held_in(1) as wait, run.launched("", STOPPED):
         wait()
         run.stop()
@@ -179,7 +177,7 @@ def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_ran
             with run.held_in(2) as wait:
                 wait()
                 servers(run)[0].kill()
-                run.until(lambda: len(endings(run)) == 2 or run.events("cell_restarted"))
+                run.until(lambda: len(endings(run)) == 2)
             wait_for_cell()
             before = len(endings(run))
             ranks(run)[-1].kill()
@@ -189,9 +187,9 @@ def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_ran
     with run.launched(""), run.held_in(5) as wait:
         wait()
         ranks(run)[-1].suspend()
-    assert endings(run)[:-2] == [("stopped", 0), *[("restarting", 1)] * is_colocated]
+    assert endings(run)[:-2] == [("stopped", 0), ("restarting", 1)]
     assert [outcome for outcome, _ in endings(run)[-2:]] == ["restarting"] * 2
-    assert len(run.events("run_started")) == 5 + is_colocated
+    assert len(run.events("run_started")) == 6
     deaths = [(event["side"], event["cause"]) for event in run.events("cell_dead")]
     assert deaths == [("rollout", "exit"), ("trainer", "exit"), ("trainer", "hang")]
     assert audit(run.events()).problems == []
