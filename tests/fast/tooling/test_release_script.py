@@ -1,4 +1,4 @@
-"""`.ci/release` runs each step once, two at a time, and passes only if all have passed."""
+"""`.ci/release` runs each step once, several at a time, and passes only if all have passed."""
 
 import os
 import re
