@@ -32,7 +32,7 @@ from trainer_hooks.frameworks.miles.debug_log import SaverWithDebugLog
 from trainer_hooks.frameworks.miles.engines import log_updates, stop_colocated_servers
 from trainer_hooks.frameworks.miles.progress import progress_mark
 from trainer_hooks.frameworks.miles.store import stored_batches
-from trainer_hooks.frameworks.miles.workers import EXITED, POLL_S, Handle, Pool, checks, watched
+from trainer_hooks.frameworks.miles.workers import POLL_S, Handle, Pool, checks, watched
 from trainer_hooks.frameworks.options.timeouts import cell_timeouts
 from trainer_hooks.frameworks.seam.settings import training_roles
 from trainer_hooks.frameworks.servers.losses import UpdateKeepsFailing
@@ -58,6 +58,7 @@ class Role(ScheduledSaves):
         self.trained: int | None = None
         self.next_rollout = 0
         self.is_within_rollout = False
+        self._open_calls = 0
         self._save_watch = SaveWatch(self, self.timeouts)
         self._omissions = Omissions(args, role, list)
         self._feedback = StepFeedback(args, self._omissions, lambda: measure_gpus(self))
@@ -85,7 +86,10 @@ class Role(ScheduledSaves):
 
     def check(self, error: BaseException | None = None) -> None:
         """Log the deaths and heals of Miles' cells. Raise NoLiveCells if none has the state."""
-        self.pool.look(probes=error is not None, cause=_death_by(error) if error else EXITED)
+        if error:
+            self.pool.look(probes=True, cause=_death_by(error))
+        else:  # Without the last cell, an open call fails.
+            self.pool.look(awaits_cause=self._open_calls > 0 and len(self.live) == 1)
         self._admit_healed_cells()
         if not self.live:
             raise self._loss()
@@ -117,7 +121,11 @@ class Role(ScheduledSaves):
                     self.pool.kill(cell, DeathCause(DeathKind.HANG, f"no progress for {seconds:.0f} s"))
                 self.check()
 
-        return await watched(call, [self.role], kill_if_hung)
+        self._open_calls += 1
+        try:
+            return await watched(call, [self.role], kill_if_hung)
+        finally:
+            self._open_calls -= 1
 
     async def train(self, rollout_id: int, call: Callable[[], Awaitable[object]]) -> object:
         """Let Miles train a rollout, which the log shows as one step."""

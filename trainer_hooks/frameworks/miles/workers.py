@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import glob
 import logging
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar
@@ -63,6 +64,7 @@ class Pool:
         self.failing: dict[int, list[Slot]] = {}
         self._query = {"pool_ids": name and [name], "category": category}
         self._generations: dict[str, str] = {}
+        self._missed_at: dict[Cell, float] = defaultdict(time.monotonic)
         self._slots: dict[int, list[Slot]] = {}
         self._budgets: dict[int, RestartBudget] = defaultdict(lambda: RestartBudget(self.restarts))
 
@@ -71,11 +73,17 @@ class Pool:
         """The cells that have the weights."""
         return [cell for cell in self.cells.values() if cell.state is State.READY]
 
-    def look(self, *, probes: bool = False, cause: DeathCause = EXITED) -> None:
-        """Update `cells`. The manager notices a death only after up to 10 s, and `probes` finds it at once."""
+    def look(self, *, probes: bool = False, cause: DeathCause = EXITED, awaits_cause: bool = False) -> None:
+        """Update `cells`. The manager notices a death only after up to 10 s, and `probes` finds it at once.
+
+        With `awaits_cause`, a ready cell that has gone still counts for a while. Miles stops a cell that has raised an
+        exception, and only then fails the call with that cause.
+        """
         for index, (name, info) in enumerate(ask_manager("get_cell_infos", **self._query).items()):
             earlier, is_new = self.cells.get(name), info.workers_hash != self._generations.get(name)
             if earlier is not None and (is_new or not info.worker_names):
+                if awaits_cause and earlier in self.ready and time.monotonic() < self._missed_at[earlier] + _END_S:
+                    continue
                 self.mark_dead(earlier, cause)
             if is_new and info.alive and (workers := workers_of(name)):
                 self._generations[name] = info.workers_hash
