@@ -88,6 +88,16 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
         report.outcome = "failed"
 
 
+@pytest.fixture(autouse=True)
+def _undo_logging_configuration() -> Generator[None]:
+    """Drop the handler that a framework has given a test's captured stream, which pytest then closes."""
+    root = logging.getLogger()
+    level = root.level
+    yield
+    root.handlers[:] = [handler for handler in root.handlers if type(handler) is not logging.StreamHandler]
+    root.setLevel(level)
+
+
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> pytest.LogCaptureFixture:
     """Keep capturing in the first test that makes the framework configure logging, which removes all handlers."""
