@@ -88,6 +88,16 @@ def test_a_run_leaves_the_node_on_which_one_of_miles_cells_keeps_failing_once_it
     run.check_nothing_is_lost(5)
 
 
+def actors_on(nodes, node):
+    """Return the classes of the live actors on a node."""
+    start_ray(address=nodes.cluster.address)
+    try:
+        actors = [actor for actor in ray._private.state.actors().values() if actor["State"] == "ALIVE"]
+        return {actor["ActorClassName"] for actor in actors if actor["Address"]["NodeID"] == node.node_id}
+    finally:
+        ray.shutdown()
+
+
 @pytest.mark.slow
 @pytest.mark.only("miles")
 def test_our_cells_in_miles_go_on_without_a_node_and_take_a_new_one(tmp_path, nodes):
@@ -102,6 +112,7 @@ def test_our_cells_in_miles_go_on_without_a_node_and_take_a_new_one(tmp_path, no
     with run.launched("--num-trainer-cells 2 --control-port 0 --no-warm-spares"), run.held_in(3) as wait_for_last:
         with run.held_in(1) as wait:
             wait()
+            assert actors_on(nodes, second) == {"CellActor"}, "the run would lose any other with this node"
             nodes.kill(second)
         wait_for_last()
         nodes.add()

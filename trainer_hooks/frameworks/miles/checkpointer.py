@@ -33,6 +33,7 @@ from trainer_hooks.frameworks.driver.shares import sample_ids
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.miles.cells import CellsHandle, MilesCells, take_over_trainers
 from trainer_hooks.frameworks.miles.engines import InferenceHandle, servers, watch_servers
+from trainer_hooks.frameworks.miles.placement import start_workers_near_driver
 from trainer_hooks.frameworks.miles.role import Role, TrainerHandle, batches
 from trainer_hooks.frameworks.miles.specs import change_specs
 from trainer_hooks.frameworks.miles.store import stored_batches
@@ -50,6 +51,7 @@ logger = logging.getLogger(__name__)
 
 def follow_run(args: Namespace) -> None:
     """Put our classes between Miles' script and its workers. Call this in the driver."""
+    start_workers_near_driver()
     watch_servers(args)
     Pool.restarts = RestartPolicy(max_restarts=args.max_cell_restarts)
     if not Settings(args).has_native_trainer:

@@ -44,6 +44,7 @@ class MilesTargets(Targets):
         Target(_MANAGER, f"RayWorkerManager.{name}", _ROLLOUTS, _CELLS)
         for name in ("get_handle", "get_cell_infos", "get_worker_infos", "get_actor_handle", "stop_cells")
     )
+    create_worker = Target(_MANAGER, "RayWorkerRuntime._create_actor(launch)", _CELLS)
     create_engines = Target("miles.ray.specs.inference", "InferenceEngineSpec.create", _ROLLOUTS)
     create_routers = Target("miles.ray.specs.inference", "RouterSpec.create", _ROLLOUTS, _CELLS)
     create_sessions = Target("miles.ray.specs.inference", "SessionServerSpec.create", _ROLLOUTS, _CELLS)
