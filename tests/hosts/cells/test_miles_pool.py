@@ -30,6 +30,6 @@ def test_a_look_before_the_call_has_failed_does_not_turn_an_exception_into_an_ex
 
 def test_a_call_that_never_fails_does_not_keep_the_cell_alive(pool, monkeypatch):
     pool.look(awaits_cause=True)
-    monkeypatch.setattr(workers, "_END_S", 0.0)
+    monkeypatch.setattr(workers, "_CAUSE_S", 0.0)
     pool.look(awaits_cause=True)
     assert not pool.ready and pool.last_death is workers.EXITED

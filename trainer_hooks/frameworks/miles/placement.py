@@ -7,6 +7,7 @@ Ray would choose any node, whose loss would then restart a run that its other ce
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import ray
@@ -40,9 +41,11 @@ def start_workers_near_driver() -> None:
     stock = ray.remote
 
     def remote(*given: Any, **options: Any) -> Any:
+        if not given:
+            return partial(remote, **options)
         if given == (ray_worker_manager.RayWorkerManager,):
-            return stock(scheduling_strategy=near_driver())(RayWorkerManager)
-        return stock(*given, **options)
+            given, options = (RayWorkerManager,), {"scheduling_strategy": near_driver(), **options}
+        return (stock(**options) if options else stock)(*given)
 
     @MilesTargets.start_workers.wrapper()
     def start_nearby(original: Original, *arguments: object, **options: object) -> object:

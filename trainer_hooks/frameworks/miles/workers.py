@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import glob
 import logging
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar
@@ -21,6 +20,7 @@ from miles.utils.workers.ray_worker_manager import RayWorkerManager
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.hardware import Slot, live_nodes
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
+from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.nodes import run_on_node
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.restarts import RestartBudget, RestartPolicy
@@ -36,6 +36,8 @@ POLL_S = 1.0
 _PROBE_S = 3.0
 #: How long a killed process may take to end.
 _END_S = 30.0
+#: How long a call may take to fail after Miles has stopped its cell.
+_CAUSE_S = 30.0
 _TAIL_BYTES = 4000
 
 
@@ -64,7 +66,7 @@ class Pool:
         self.failing: dict[int, list[Slot]] = {}
         self._query = {"pool_ids": name and [name], "category": category}
         self._generations: dict[str, str] = {}
-        self._missed_at: dict[Cell, float] = defaultdict(time.monotonic)
+        self._missing: dict[Cell, Stopwatch] = defaultdict(lambda: Stopwatch(POLL_S))
         self._slots: dict[int, list[Slot]] = {}
         self._budgets: dict[int, RestartBudget] = defaultdict(lambda: RestartBudget(self.restarts))
 
@@ -82,7 +84,7 @@ class Pool:
         for index, (name, info) in enumerate(ask_manager("get_cell_infos", **self._query).items()):
             earlier, is_new = self.cells.get(name), info.workers_hash != self._generations.get(name)
             if earlier is not None and (is_new or not info.worker_names):
-                if awaits_cause and earlier in self.ready and time.monotonic() < self._missed_at[earlier] + _END_S:
+                if awaits_cause and earlier in self.ready and self._missing[earlier].read() < _CAUSE_S:
                     continue
                 self.mark_dead(earlier, cause)
             if is_new and info.alive and (workers := workers_of(name)):
