@@ -23,6 +23,7 @@ from tests.image.draft_checks import by_model
 from trainer_hooks.frameworks.slime.servers.draft_model import target_only
 
 pytestmark = pytest.mark.only("slime")
+OWNERS = {"manager", "serving_cluster"}
 UPDATES = {
     "tensor": ("UpdateWeightsFromTensorReqInput", [[""]]),
     "distributed": ("UpdateWeightsFromDistributedReqInput", [["name"], [torch.float32], [[1]], "group"]),
@@ -105,12 +106,17 @@ def test_a_real_server_keeps_its_draft_model_through_two_updates(dense, tmp_path
         process.wait()
 
 
-def is_protected(argv):
+def starts_protected_servers(argv, owner):
     assert not (error := start(argv).error), error
-    cluster = installed().adapter.targets.serving_cluster.get().__ray_actor_class__  # It starts the servers.
-    with patch.object(next(base for base in cluster.__mro__ if base.__module__.startswith("slime.")), "__init__"):
-        object.__new__(cluster).__init__()
+    actor = getattr(installed().adapter.targets, owner).get().__ray_actor_class__
+    with patch.object(next(base for base in actor.__mro__ if base.__module__.startswith("slime.")), "__init__"):
+        object.__new__(actor).__init__()
     return framework_module("backends.sglang_utils.sglang_engine").SGLangEngine.__module__ == target_only.__module__
+
+
+def protected_by(argv):
+    """Return the actors whose servers would keep their draft model. The manager starts those of cells."""
+    return {owner for owner in OWNERS if alone(starts_protected_servers, argv, owner)}
 
 
 @pytest.mark.parametrize(
@@ -124,7 +130,7 @@ def is_protected(argv):
 )
 def test_only_a_separate_draft_model_is_kept(dense, given, expected):
     more = given.format("--sglang-speculative-draft-model-path", dense).split()
-    assert alone(is_protected, options(dense, *more, generates=True)) == expected
+    assert protected_by(options(dense, *more, generates=True)) == (OWNERS if expected else set())
 
 
 @pytest.mark.parametrize("is_updated", [True, False])
@@ -133,6 +139,6 @@ def test_a_draft_model_of_a_server_group_is_kept_and_its_update_through_a_disk_r
     model = {"name": "actor", "update_weights": is_updated, "server_groups": [group]}
     (file := tmp_path / "servers.yaml").write_text(json.dumps({"sglang": [model]}))
     argv = options(dense, "--sglang-config", str(file), "--rollout-num-gpus", "1", generates=True)
-    assert alone(is_protected, argv) == is_updated
+    assert protected_by(argv) == (OWNERS if is_updated else set())
     error = alone(start, [*argv, "--update-weight-transport", "disk", "--update-weight-disk-dir", str(tmp_path)]).error
     assert "into the draft model too" in error if is_updated else not error

@@ -142,7 +142,7 @@ CASES = {
     ("qwen3_moe", "actor"): _ANY_MODEL + _EXPERTS,
     ("qwen3_5", "actor"): [*_ANY_MODEL, "cp4"],
     ("qwen3_5_moe", "actor"): ["tp", *_EXPERTS],
-    ("qwen3_next", "actor"): ["packed", "cp", "tp and ep"],
+    ("qwen3_next", "actor"): ["packed", "cp", "pp", "tp and ep"],
 }
 
 

@@ -52,7 +52,7 @@ CASES = {
     "centering, recomputed": ("centered", f"{SCORE_CENTERING} --recompute-loss-function", 1),
 }
 #: Every case runs in float32, whose tolerance is tighter. These also cover the rounding of logits in bfloat16.
-IN_BFLOAT16 = ("one rank", "tp", "recomputed", "critic", "centering")
+IN_BFLOAT16 = ("one rank", "tp", "cp", "recomputed", "critic", "centering")
 #: The cases without the mark `slow`.
 QUICK = {("one rank", "bfloat16"), ("tp", "float32"), ("centering", "float32")}
 
@@ -121,13 +121,14 @@ def step_in_cells(job, output, options, actor=StepActor, **layout):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("dtype", TOLERANCE)
 @pytest.mark.parametrize(
-    ("options", "in_cells", "dtype"),
+    ("options", "in_cells"),
     [
-        *(pytest.param("--entropy-coef 0.01", "", dtype, id=dtype, marks=pytest.mark.contract) for dtype in TOLERANCE),
-        pytest.param("--calculate-per-token-loss", SKIP, "float32", id="skipping"),
-        pytest.param(SCORE_CENTERING, SKIP, "float32", id="centering"),
-        pytest.param("--advantage-estimator ppo", "", "float32", id="critic"),
+        pytest.param("--entropy-coef 0.01", "", id="entropy", marks=pytest.mark.contract),
+        pytest.param("--calculate-per-token-loss", SKIP, id="skipping"),
+        pytest.param(SCORE_CENTERING, SKIP, id="centering"),
+        pytest.param("--advantage-estimator ppo", "", id="critic"),
     ],
 )
 def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, tolerance, options, in_cells):

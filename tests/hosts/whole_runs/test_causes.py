@@ -42,8 +42,9 @@ def started_run(tmp_path, files, *options, cells=1):
             run.driver.kill()
 
 
-def test_a_nan_reward_is_named_and_its_rollout_is_generated_again_once(tmp_path):
-    with started_run(tmp_path, ["nan-1-a", "nan-2-a", "nan-2-b"], cells=2) as run:
+@pytest.mark.parametrize("cells", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_a_nan_reward_is_named_and_its_rollout_is_generated_again_once(tmp_path, cells):
+    with started_run(tmp_path, ["nan-1-a", "nan-2-a", "nan-2-b"], cells=cells) as run:
         status = run.driver.wait(2 * LIMIT_S)
     verdicts = re.findall(r"The run failed: .*", log := run.log.read_text())
     assert status == 1 and len(verdicts) == 3, log[-6000:]

@@ -13,7 +13,7 @@ import psutil
 import pytest
 import torch
 from experiment import COLOCATED, QUICK, SYNTHETIC, weights
-from framework_runs import LIMIT_S, PYTHON, breakable, job_processes
+from framework_runs import LIMIT_S, PYTHON, breakable, job_processes, with_word
 from interpreted_kernels import servers_python, use_interpreter
 from safetensors.torch import load_file
 
@@ -59,7 +59,7 @@ def ranks(run):
 def servers(run):
     """Return the processes that Miles has started as its servers."""
     started = [child for actor in workers(run, "CommandActor") for child in actor.children()]
-    return [process for process in started if "megatron_rollout.serve" in process.cmdline()]
+    return list(with_word("megatron_rollout.serve", started))
 
 
 def port_of(server):
@@ -166,9 +166,11 @@ def test_a_server_that_fails_in_its_start_ends_the_launch_with_its_error(experim
 
 
 @pytest.mark.slow
-def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_rank(experiment, alone):
+@pytest.mark.parametrize("layout", [COLOCATED, f"{SERVERS} {QUICK}"], ids=["colocated", "separate"])
+def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_rank(experiment, alone, layout):
     """The faults come in this order, in the generation of rollouts 1 to 5."""
-    run = experiment(SYNTHETIC, COLOCATED, "--cell-progress-timeout 10")
+    run = experiment(SYNTHETIC, layout, "--cell-progress-timeout 10")
+    is_colocated = layout == COLOCATED
     with run.held_in(1) as wait, run.launched("", STOPPED):
         wait()
         run.stop()
@@ -177,7 +179,7 @@ def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_ran
             with run.held_in(2) as wait:
                 wait()
                 servers(run)[0].kill()
-                run.until(lambda: len(endings(run)) == 2)
+                run.until(lambda: len(endings(run)) == 2 or run.events("cell_restarted"))
             wait_for_cell()
             before = len(endings(run))
             ranks(run)[-1].kill()
@@ -187,9 +189,9 @@ def test_a_run_outlasts_a_stop_a_killed_server_cell_and_driver_and_a_stopped_ran
     with run.launched(""), run.held_in(5) as wait:
         wait()
         ranks(run)[-1].suspend()
-    assert endings(run)[:-2] == [("stopped", 0), ("restarting", 1)]
+    assert endings(run)[:-2] == [("stopped", 0), *[("restarting", 1)] * is_colocated]
     assert [outcome for outcome, _ in endings(run)[-2:]] == ["restarting"] * 2
-    assert len(run.events("run_started")) == 6
+    assert len(run.events("run_started")) == 5 + is_colocated
     deaths = [(event["side"], event["cause"]) for event in run.events("cell_dead")]
     assert deaths == [("rollout", "exit"), ("trainer", "exit"), ("trainer", "hang")]
     assert audit(run.events()).problems == []
