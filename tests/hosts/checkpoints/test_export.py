@@ -16,6 +16,7 @@ from framework_runs import LIMIT_S, forks, running, trained_samples
 from moe_job import make_moe_job
 from safetensors.torch import load_file, save_file
 from stored_framework_runs import STORED
+from torch.distributed import checkpoint as dcp
 
 from megatron_rollout.model.checkpoint import HFReader
 from tests.chaos.testbed.job import NO_PROMPTS, make_job
@@ -42,6 +43,7 @@ def train(job, options):
     launch(job, f"--num-rollout 3 --save-interval 1 --lr-warmup-iters 1 {NO_PROMPTS} {options} {dumps}")
 
 
+@torch.no_grad()
 def logprob_error(model_directory, job, rollout):
     """Return how far transformers is from the old logprobs of a rollout, which the trainer computed before its steps."""
     model = transformers.AutoModelForCausalLM.from_pretrained(model_directory)
@@ -49,8 +51,9 @@ def logprob_error(model_directory, job, rollout):
     errors = {}
     for sample in (sample for dump in job.glob(f"trained/{rollout}_*.pt") for sample in trained_samples(dump)):
         ids, trained = torch.tensor(tokens[sample["sample_index"]]), torch.as_tensor(sample["log_probs"])
-        logprobs = model(ids[None]).logits[0, :-1].log_softmax(1).gather(1, ids[1:, None])[-len(trained) :, 0]
-        errors[sample["sample_index"]] = float((logprobs.detach() - trained).abs().max())
+        logits = model(ids[None], use_cache=False).logits[0, :-1]
+        logprobs = logits.log_softmax(1).gather(1, ids[1:, None])[-len(trained) :, 0]
+        errors[sample["sample_index"]] = float((logprobs - trained).abs().max())
     assert errors.keys() == tokens.keys()
     return max(errors.values())
 
@@ -96,10 +99,12 @@ def test_grouped_experts_from_two_ranks_are_exported(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.transformer_engine
-@pytest.mark.parametrize("family", ["qwen3_5", pytest.param("qwen3_next", marks=pytest.mark.only("slime"))])
+@pytest.mark.parametrize("family", ["qwen3_5", "qwen3_next"])
 def test_gated_deltanet_is_exported(tmp_path, family):
     job, run = make_job(tmp_path / "job"), tmp_path / "run"
     replace_by_delta(job / "hf", family, dtype="float32")
+    # Miles looks for this key in the job's empty checkpoint, and then starts from the seeded weights.
+    dcp.save({"weight_layout_version": torch.ones(1)}, checkpoint_id=job / "iter_0000000", no_dist=True)
     train(job, f"--run-dir {run} {delta_options(FRAMEWORK, family)}")
     check_exports(job, run)
 

@@ -18,6 +18,9 @@ from trainer_hooks.frameworks.seam.adapter import NamedTensors
 
 logger = logging.getLogger(__name__)
 
+#: This buffer of each linear-attention layer is no weight.
+_LAYOUT_MARK = ".weight_layout_version"
+
 
 def converted(options: Namespace, parameters: NamedTensors) -> NamedTensors:
     """Convert as a weight update does, but without quantization. A checkpoint has only Megatron's options."""
@@ -26,7 +29,7 @@ def converted(options: Namespace, parameters: NamedTensors) -> NamedTensors:
     for name, parameter in parameters:
         if "ft_components" in options and "backend_name" not in options and ".linear_attn." in name:
             raise ValueError("Miles v0.1.0 has stored its linear attention in another order; use release 0.8.0 with it")
-        if not ModelCompanionInstallationUtils.is_companion_parameter(name):
+        if not (ModelCompanionInstallationUtils.is_companion_parameter(name) or name.endswith(_LAYOUT_MARK)):
             yield from convert_to_hf(run, model, f"module.module.{name}", parameter)
     if incomplete := pending_conversion_pieces():
         raise ValueError(f"the checkpoint has only some parts of {incomplete}")

@@ -12,6 +12,8 @@ def build_cp_context(cu_seqlens, group, conv1d_kernel_size):
 
 def on_each_sequence(function, inputs, cu_seqlens, cp_context):
     """Apply `function` to each sequence of the `inputs` [1, tokens, ...], and return its results for this rank's tokens."""
+    if cu_seqlens is None:  # transformers does not pack its batch.
+        return function(*inputs)
     if cp_context:
         inputs = [gather_from_sequence_parallel_region(x[0].contiguous(), group=cp_context.group)[None] for x in inputs]
     sequences = zip(*(x.split(cu_seqlens.diff().tolist(), 1) for x in inputs), strict=True)
