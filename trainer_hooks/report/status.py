@@ -12,6 +12,7 @@ import json
 import multiprocessing
 import os
 import shlex
+import signal
 import sys
 import time
 from collections import deque
@@ -159,4 +160,5 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Exit quietly when piped into `head`.
     sys.exit(main())

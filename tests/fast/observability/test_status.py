@@ -103,3 +103,12 @@ def test_storage_that_never_answers_ends_the_command_with_an_error(tmp_path):
     code = "import sys; from trainer_hooks.report import status; status._READ_S = 0.2; sys.exit(status.main())"
     result = subprocess.run([sys.executable, "-c", code, tmp_path], capture_output=True, text=True, timeout=60)
     assert result.returncode == 2 and f"{tmp_path} was not read within 0.2 s" in result.stderr
+
+
+@pytest.mark.parametrize("command", ["status", "report"])
+def test_a_reader_that_has_left_the_pipe_is_no_error(tmp_path, command):
+    write(tmp_path)
+    words = [sys.executable, "-m", "trainer_hooks", command, tmp_path]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as piped:
+        piped.stdout.close()  # `| head` does the same.
+        assert piped.stderr.read() == b""
