@@ -199,6 +199,5 @@ def test_a_full_disk_is_called_that(tmp_path, monkeypatch, number, is_full):
 
     assert not directories.is_full(str(tmp_path))
     monkeypatch.setattr(os, "fsync", fail)
-    error = RuntimeError("basic_ios::clear: iostream error")
-    exit_path._note_full_disk(Namespace(save=str(tmp_path), output_dir="run"), error)
-    assert (f"The disk of --save {tmp_path} is full" in str(vars(error).get("__notes__"))) == is_full
+    note = exit_path._full_disk_note(Namespace(save=str(tmp_path), output_dir="run"))
+    assert (f"The disk of --save {tmp_path} is full" in note) == is_full

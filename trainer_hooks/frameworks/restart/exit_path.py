@@ -94,7 +94,8 @@ def end_launch(args: Namespace, error: BaseException | None, *, is_command: bool
     if is_command and isinstance(failure, Exception):
         _restart_if_it_helps(args, failure, ending)
     if Run.current is not None or RestartState.current().is_restart:  # A refused command leaves the run as it is.
-        _note_full_disk(args, error)
+        if note := _full_disk_note(args):
+            error.add_note(note)
         save_traceback(error, args.output_dir)
         _log(args, ending)
     sys.stderr.write(RestartState.current().reminder)
@@ -118,6 +119,8 @@ def _restart_if_it_helps(args: Namespace, failure: Exception, ending: Ending) ->
         log(restarts=True)
         restart_as_planned(str(planned))
     if fatal_loss(failure):
+        if note := _full_disk_note(args):  # Miles stops a cell whose save has failed.
+            print(note, file=sys.stderr)
         restart(args, failure, log)
 
 
@@ -144,15 +147,16 @@ def _log(args: Namespace, ending: Ending) -> None:
         log_ending(args.output_dir, ending)
 
 
-def _note_full_disk(args: Namespace, error: BaseException) -> None:
-    """Add a note to `error` if the disk of a --save directory is full, because torch reports only a stream error."""
+def _full_disk_note(args: Namespace) -> str:
+    """Return a note if the disk of a --save directory is full, because torch reports only a stream error."""
     directories = [view(role_args).save for role_args in (args, *options_by_role(args).values())]
-    if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
-        elsewhere, more = "pass a --save on", f" with --output-dir {args.output_dir}"
-        if view(args).run_dir:
-            elsewhere, more = "move --run-dir to", ""
-        error.add_note(
-            f"error: The disk of --save {full} is full. Free space there, or {elsewhere} another disk. The same "
-            f"command{more} then resumes from the last complete checkpoint. If the disk has room for only one "
-            "checkpoint, add --recovery-save-interval 0."
-        )
+    if not (full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None)):
+        return ""
+    elsewhere, more = "pass a --save on", f" with --output-dir {args.output_dir}"
+    if view(args).run_dir:
+        elsewhere, more = "move --run-dir to", ""
+    return (
+        f"error: The disk of --save {full} is full. Free space there, or {elsewhere} another disk. The same "
+        f"command{more} then resumes from the last complete checkpoint. If the disk has room for only one "
+        "checkpoint, add --recovery-save-interval 0."
+    )
