@@ -29,8 +29,13 @@ def job(tmp_path_factory):
 @pytest.fixture
 def saving_runs(monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path, str(Path(__file__).parents[2] / "fast/support")])
+    monkeypatch.setattr(
+        "trainer_hooks.frameworks.seam.adapter._current", None
+    )  # Later tests get the real adapter back.
+    import fake_framework
     import saving_runs
 
+    fake_framework.use_adapter(fake_framework.EITHER)  # Its import does that only once.
     return saving_runs
 
 
