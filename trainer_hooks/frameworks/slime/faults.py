@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from megatron_rollout.patches import Original
 from trainer_hooks.frameworks.options.inherited_faults import (
     PADDED_BUCKETS,
     Fault,
@@ -11,8 +12,10 @@ from trainer_hooks.frameworks.options.inherited_faults import (
     weights_without_tis,
 )
 from trainer_hooks.frameworks.seam.option_view import view
+from trainer_hooks.frameworks.slime.framework_classes import tie_to_driver
 from trainer_hooks.frameworks.slime.rollouts.aborted_episodes import retry_in_manager
 from trainer_hooks.frameworks.slime.servers.draft_model import has_draft_model
+from trainer_hooks.frameworks.slime.targets import SlimeTargets
 
 LOSS = "slime/backends/megatron_utils/loss.py"
 _BATCHES = "slime/data/batch_builder.py"
@@ -28,6 +31,15 @@ def _normalizes_rewards(args: Namespace) -> bool:
 
 def _normalize_by_prompt(args: Namespace) -> None:
     args.custom_reward_post_process_path = "trainer_hooks.frameworks.slime.rollouts.rewards.normalize_by_prompt"
+
+
+def _start_new_manager(args: Namespace) -> None:
+    @SlimeTargets.attach_manager.wrapper()
+    def attach_new_manager(original: Original, startup: object) -> None:
+        """Keep only the servers of a failed launch, unless slime replays that launch's rollouts."""
+        if not SlimeTargets.recovery_enabled.get()(args):
+            tie_to_driver(SlimeTargets.manager.get())
+        original(startup)
 
 
 def load_exact_router_biases(args: Namespace) -> None:
@@ -92,6 +104,15 @@ FAULTS = (
         file="slime/backends/megatron_utils/hf_to_megatron/common.py",
         lacks="expert_bias",
         correction=f"{__name__}.load_exact_router_biases",
+    ),
+    Fault(
+        options="Running a failed command again in the same Ray cluster, without cells",
+        effect="the old rollout manager keeps its dataset position, so the prompts since the checkpoint are skipped",
+        upstream="None",
+        applies=lambda args: args.num_trainer_cells is None,
+        file="slime/ray/placement_group.py",
+        has="def _attach_rollout_manager(startup):",
+        correction=_start_new_manager,
     ),
     PADDED_BUCKETS,
     draft_from_disk(
