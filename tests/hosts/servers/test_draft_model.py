@@ -12,6 +12,7 @@ import pytest
 import requests
 import sglang_servers
 import torch
+from environment import RELEASE
 from framework_modules import framework_module
 from installed_framework import installed, start
 from safetensors.torch import load_file
@@ -100,7 +101,12 @@ def test_a_real_server_keeps_its_draft_model_through_two_updates(dense, tmp_path
         assert process.poll() is None, log.read_text()[-4000:]
         kept = [checksums(client(stock, port)), *(checksums_after(target_only(stock), shift) for shift in (1, 2))]
         assert len({one["policy"] for one in kept}) == 3 and len({one["draft"] for one in kept}) == 1
-        assert checksums_after(stock, 3)["draft"] != kept[0]["draft"], "slime alone overwrites it"
+        if RELEASE == "slime-v0.4.0":  # In its SGLang, this kind of draft model fails on slime's own update.
+            with pytest.raises(requests.ConnectionError):
+                checksums_after(stock, 3)
+            assert "'StandaloneWorkerV2' object has no attribute 'tp_rank'" in log.read_text()
+        else:
+            assert checksums_after(stock, 3)["draft"] != kept[0]["draft"], "slime alone overwrites it"
     finally:
         process.kill()
         process.wait()
