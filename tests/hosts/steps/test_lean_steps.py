@@ -227,6 +227,8 @@ CASES = {
     "routing replay": ("--use-routing-replay", {REFERENCE, ZEROS}),
     "rollout routing replay": ("--use-rollout-routing-replay", {REFERENCE, ZEROS}),
 }
+#: The cases in which slime needs that pass.
+WITH_OLD_LOGPROBS = ("two steps", "gspo", "routing replay")
 
 
 @slow
@@ -242,9 +244,10 @@ def test_the_weights_are_equal_to_the_bit_and_the_announced_work_is_omitted(requ
     assert_same_meaning(expected, found)
     (needs,) = announced
     assert set(omitted(needs)) == expected_work
-    assert layer_runs(expected, 1) == 16 * (2 + len(needs.keys() - {ZEROS}))
+    own_passes = 2 + (case in WITH_OLD_LOGPROBS)
+    assert layer_runs(expected, 1) == 16 * (own_passes + len(needs.keys() - {ZEROS}))
     kept_passes = len(needs.keys() - {ZEROS, *omitted(needs)})
-    assert layer_runs(found, 1) == (8 if ZEROS in expected_work else 16) * (2 + kept_passes)
+    assert layer_runs(found, 1) == (8 if ZEROS in expected_work else 16) * (own_passes + kept_passes)
 
 
 @slow

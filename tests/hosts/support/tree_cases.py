@@ -50,14 +50,9 @@ def write_job(job):
     return job
 
 
-def seeded_start(job):
-    """Older trees of slime need megatron-bridge for a Hugging Face checkpoint, so all start from seeded weights."""
-    return f"--load {job}/iter_0000000 --ref-load {job}/iter_0000000"
-
-
 def stock_options(job, more):
     reference = "--use-kl-loss --kl-loss-coef 0 --kl-loss-type low_var_kl"
-    return f"--global-batch-size 16 {reference} --num-rollout {ROLLOUTS} {seeded_start(job)} {more}".split()
+    return f"--global-batch-size 16 {reference} --num-rollout {ROLLOUTS} --ref-load {job}/hf {more}".split()
 
 
 def cells_in(ours):
