@@ -80,8 +80,14 @@ def test_only_the_policy_loads_an_update(monkeypatch):
     assert "draft" in updated_models(target_only(stock), "tensor", monkeypatch, draft=None), "an MTP head is updated"
 
 
+def _load_from_bytes():
+    """A pickled CPU tensor names this function of torch. Megatron's import replaces it with one that SGLang blocks."""
+
+
 @pytest.mark.slow
-def test_a_real_server_keeps_its_draft_model_through_two_updates(dense, tmp_path):
+def test_a_real_server_keeps_its_draft_model_through_two_updates(dense, tmp_path, monkeypatch):
+    monkeypatch.setattr(_load_from_bytes, "__module__", "torch.storage")
+    monkeypatch.setattr("torch.storage._load_from_bytes", _load_from_bytes)
     stock = framework_module("backends.sglang_utils.sglang_engine").SGLangEngine
     flags = f"""--speculative-algorithm STANDALONE --speculative-draft-model-path {dense}/hf --speculative-num-steps 1
         --speculative-eagle-topk 1 --speculative-num-draft-tokens 2"""
