@@ -111,4 +111,4 @@ def test_a_reader_that_has_left_the_pipe_is_no_error(tmp_path, command):
     words = [sys.executable, "-m", "trainer_hooks", command, tmp_path]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as piped:
         piped.stdout.close()  # `| head` does the same.
-        assert piped.stderr.read() == b""
+        assert piped.communicate(timeout=60)[1] == b""

@@ -29,9 +29,8 @@ def job(tmp_path_factory):
 @pytest.fixture
 def saving_runs(monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path, str(Path(__file__).parents[2] / "fast/support")])
-    monkeypatch.setattr(
-        "trainer_hooks.frameworks.seam.adapter._current", None
-    )  # Later tests get the real adapter back.
+    # Later tests get the real adapter back.
+    monkeypatch.setattr("trainer_hooks.frameworks.seam.adapter._current", None)
     import fake_framework
     import saving_runs
 

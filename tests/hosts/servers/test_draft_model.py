@@ -127,7 +127,7 @@ def starts_protected_servers(argv, owner):
 
 
 def protected_by(argv):
-    """Return the actors whose servers would keep their draft model. The manager starts those of cells."""
+    """Return those of slime's Ray actors that would start SGLang with weight updates for the policy only."""
     return {owner for owner in OWNERS if alone(starts_protected_servers, argv, owner)}
 
 

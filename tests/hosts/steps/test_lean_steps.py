@@ -227,7 +227,7 @@ CASES = {
     "routing replay": ("--use-routing-replay", {REFERENCE, ZEROS}),
     "rollout routing replay": ("--use-rollout-routing-replay", {REFERENCE, ZEROS}),
 }
-#: The cases in which slime needs that pass.
+#: The cases in which slime keeps the old-logprob pass.
 WITH_OLD_LOGPROBS = ("two steps", "gspo", "routing replay")
 
 

@@ -129,10 +129,9 @@ def test_a_requeued_run_outlives_a_failed_start_of_its_server(tmp_path, nodes):
         run.finish()
     restart = r"The run failed: it did not come up .* Resuming from the checkpoint of rollout 0 \(restart 1 of 6\)"
     assert re.search(restart, run.log.read_text()) and PORT in run.log.read_text()
-    restored = run.events(
-        "restored"
-    )  # Miles' trainer loads while the server starts, so the failed launch may have one.
-    assert {event["checkpoint"] for event in restored} == {"iter_0000000"}
+    restored = run.events("restored")
+    loads = (1, 2) if IS_MILES else (1,)  # Miles' trainer loads while the server starts, so also in the failed launch.
+    assert [event["checkpoint"] for event in restored] in [["iter_0000000"] * count for count in loads]
     assert [rollout for event in restored for rollout in event["lost_rollouts"]] == [1]
     assert len(run.events("run_started")) == 3 and run.events("committed")[-1]["rollout_id"] == 2
 

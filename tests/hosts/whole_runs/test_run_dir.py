@@ -235,9 +235,9 @@ def test_a_full_disk_costs_recovery_saves_and_never_the_last_checkpoint(experime
 
 def ranks():
     """slime's ranks are forks of this test's own fork server."""
-    own = forks().forks()
+    pids = forks().forks()
     listed = psutil.process_iter(["cmdline"])
-    return [process for process in listed if process.pid in own and "TrainRayActor" in str(process.info["cmdline"])]
+    return [process for process in listed if process.pid in pids and "TrainRayActor" in str(process.info["cmdline"])]
 
 
 @pytest.mark.slow

@@ -37,7 +37,7 @@ class RayWorkerManager(ray_worker_manager.RayWorkerManager):
 
 
 def start_workers_near_driver() -> None:
-    """Call this in the driver, before the script starts its workers."""
+    """Make the worker manager prefer this node. Call this in the driver, before the script starts its workers."""
     stock = ray.remote
 
     def remote(*given: Any, **options: Any) -> Any:

@@ -119,7 +119,7 @@ def _restart_if_it_helps(args: Namespace, failure: Exception, ending: Ending) ->
         log(restarts=True)
         restart_as_planned(str(planned))
     if fatal_loss(failure):
-        if note := _full_disk_note(args):  # Miles stops a cell whose save has failed.
+        if note := _full_disk_note(args):  # A failed save may have ended the last cell.
             print(note, file=sys.stderr)
         restart(args, failure, log)
 

@@ -36,7 +36,7 @@ def _normalize_by_prompt(args: Namespace) -> None:
 def _start_new_manager(args: Namespace) -> None:
     @SlimeTargets.attach_manager.wrapper()
     def attach_new_manager(original: Original, startup: object) -> None:
-        """Keep only the servers of a failed launch, unless slime replays that launch's rollouts."""
+        """Start a new rollout manager, unless slime's recovery needs the one that a failed launch has left."""
         if not SlimeTargets.recovery_enabled.get()(args):
             tie_to_driver(SlimeTargets.manager.get())
         original(startup)
